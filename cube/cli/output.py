@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import contextlib
 import datetime
 import re
 import shutil
@@ -56,11 +55,9 @@ def out(text: str = "") -> None:
 
 
 def note(text: str = "") -> None:
-    """A line of progress or advice: stderr, so that data can be piped. No failure when nobody can
-    read it any more: a terminal that was closed must not stop what cleans up."""
-    with contextlib.suppress(OSError):
-        sys.stderr.write(clean_but_colors(text) + "\n")
-        sys.stderr.flush()
+    """Print a line of progress or advice on standard error, so that data can be piped."""
+    sys.stderr.write(clean_but_colors(text) + "\n")
+    sys.stderr.flush()
 
 
 def actor_name(name: str, actor: str) -> str:

@@ -71,7 +71,9 @@ class Root(GroupWithExamples):
 
     def invoke(self, ctx: click.Context) -> Any:
         try:
-            return super().invoke(ctx)
+            code = super().invoke(ctx)
+            sys.stdout.flush()  # a failure is reported here; at exit it would only give the code 120
+            return code
         except BrokenPipeError:
             # Whoever read our output has enough (`| head`): nothing more to say. Caught here, since
             # click would make it a failure.

@@ -10,6 +10,8 @@ import subprocess
 import sys
 from pathlib import Path
 
+import pytest
+
 from tests.e2e.harness import ROOT, WAIT_S, TestCluster, wait_for
 from tests.ports import free_ports
 
@@ -22,6 +24,18 @@ def freeze(*_):
 signal.signal(signal.SIGUSR1, freeze)
 """
 WATCHDOG_S = 1.2
+# Launchers: each changes what a process inherits, and then becomes the command in its arguments.
+WITH_FULL_DISK = ("sh", "-c", 'exec "$@" > /dev/full 2>&1', "sh")
+WITH_CLOSED_PIPE = (
+    sys.executable,
+    "-c",
+    "import os, sys\n"
+    "reader, writer = os.pipe()\n"
+    "os.dup2(writer, 1), os.dup2(writer, 2)\n"
+    "os.execv(sys.argv[1], sys.argv[1:])",
+)
+WITH_IGNORED_SIGNALS = ("env", "--ignore-signal")
+WITH_BLOCKED_SIGNALS = ("env", "--block-signal")
 
 
 def test_a_service_manager_hears_how_the_agent_is(cluster: TestCluster) -> None:
@@ -69,9 +83,7 @@ def test_a_service_manager_hears_how_the_agent_is(cluster: TestCluster) -> None:
         assert node.get("/v1/livez") is not None, "only the log's thread stands still"
 
 
-def test_who_starts_an_agent_at_a_terminal_gets_a_token_and_ends_it_by_closing(
-    tmp_path: Path,
-) -> None:
+def test_agent_at_a_terminal_prints_a_token_and_exits_0_when_it_closes(tmp_path: Path) -> None:
     http, raft, gossip = map(str, free_ports(3))
     ours, theirs = pty.openpty()
     command = [
@@ -95,3 +107,37 @@ def test_who_starts_an_agent_at_a_terminal_gets_a_token_and_ends_it_by_closing(
         os.close(ours)
         os.kill(agent.pid, signal.SIGHUP)  # as the kernel and the shell do
         assert agent.wait(WAIT_S) == 0
+
+
+@pytest.mark.parametrize("launcher", [WITH_FULL_DISK, WITH_CLOSED_PIPE], ids=["full", "pipe"])
+def test_agent_with_unwritable_output_runs_jobs_and_exits_0(
+    cluster: TestCluster, launcher: tuple[str, ...]
+) -> None:
+    cluster.through = launcher
+    cluster.form(1)
+    cluster.run("--name", "idle", "--", "sleep", "1000")
+    assert cluster.nodes[0].terminate() == 0
+
+
+@pytest.mark.parametrize(
+    "launcher", [WITH_IGNORED_SIGNALS, WITH_BLOCKED_SIGNALS], ids=["ignored", "blocked"]
+)
+def test_tasks_do_not_inherit_the_signal_state_of_their_agent(
+    cluster: TestCluster, launcher: tuple[str, ...]
+) -> None:
+    cluster.through = launcher
+    cluster.form(1)
+    cluster.run("--name", "idle", "--", "sleep", "1000")
+    [task] = cluster.tasks("idle")
+    assert unavailable_signals(Path(f"/proc/{task['handle']}/status").read_text()) == set()
+    status = cluster.cube("exec", "idle", "--", "cat", "/proc/self/status").stdout
+    assert unavailable_signals(status) == set()
+    cluster.cube("exec", "idle", "--", "sh", "-c", "exit 42", code=42)
+    assert cluster.nodes[0].terminate() == 0
+
+
+def unavailable_signals(status: str) -> set[int]:
+    """Return the signals that are ignored or blocked according to /proc/PID/status; see proc(5)."""
+    fields = dict(line.split(":", 1) for line in status.splitlines())
+    mask = int(fields["SigIgn"], 16) | int(fields["SigBlk"], 16)
+    return {number for number in signal.valid_signals() if mask >> (number - 1) & 1}

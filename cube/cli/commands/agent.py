@@ -14,6 +14,7 @@ from cube.cli.commands.agent_install import install, node_options, uninstall
 from cube.cli.conceal import conceal_join_token
 from cube.cli.context import GroupWithExamples
 from cube.cli.exits import FAILED, OK, USAGE, CommandError
+from cube.cli.inherited import ignore_write_errors
 from cube.cli.tokenfile import read_token
 
 OF_SYSTEMD = {
@@ -71,6 +72,7 @@ def agent(ctx: click.Context, /, config: str | None, token_file: str | None, **f
 
         complain(f"this installation lacks a library: {error.name}", hint="scripts/dev")
         return FAILED
+    ignore_write_errors("stdout")  # a node must not stop because its banner cannot be printed
     return run(config, flags)
 
 

@@ -62,9 +62,8 @@ class Screen:
 
     @staticmethod
     def _write(text: str) -> None:
-        with contextlib.suppress(OSError):  # the terminal was closed: see output.note
-            sys.stderr.write(text)
-            sys.stderr.flush()
+        sys.stderr.write(text)
+        sys.stderr.flush()
 
 
 @contextlib.contextmanager

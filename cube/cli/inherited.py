@@ -1,0 +1,43 @@
+"""Standard streams and signal state, which a process inherits and which may be unusable."""
+
+from __future__ import annotations
+
+import io
+import signal
+import sys
+from typing import TYPE_CHECKING, Literal
+
+if TYPE_CHECKING:
+    from _typeshed import ReadableBuffer
+
+
+def reset_signals() -> None:
+    """Unblock all signals and stop ignoring SIGCHLD. Call this before starting any thread.
+
+    A blocked SIGTERM never arrives, and while SIGCHLD is ignored the kernel discards the exit codes of
+    child processes. Other ignored signals stay ignored, as `nohup` and a shell's `&` intend.
+    """
+    signal.signal(signal.SIGCHLD, signal.SIG_DFL)
+    signal.pthread_sigmask(signal.SIG_SETMASK, ())
+
+
+def ignore_write_errors(name: Literal["stdout", "stderr"]) -> None:
+    """Replace a standard stream with a line-buffered one that drops text it cannot write.
+
+    This is for diagnostics, which must not change a command's result when the terminal is closed, the
+    pipe is broken or the disk is full. An ordinary stream keeps such text in its buffer, fails again
+    when Python exits, and turns the exit code into 120.
+    """
+    stream = getattr(sys, name)
+    if stream is None or stream is not getattr(sys, f"__{name}__"):  # closed, or redirected
+        return
+    buffer = io.BufferedWriter(_LossyFile(stream.fileno(), "w", closefd=False))
+    setattr(sys, name, io.TextIOWrapper(buffer, stream.encoding, "replace", line_buffering=True))
+
+
+class _LossyFile(io.FileIO):
+    def write(self, data: ReadableBuffer, /) -> int:
+        try:
+            return super().write(data)
+        except OSError:
+            return memoryview(data).nbytes
