@@ -37,9 +37,10 @@ installed() {
   return 1
 }
 
-# The virtual environment works, and is of $PYTHON where that is set.
+# Succeed if the virtual environment is complete, works, and uses $PYTHON where that is set.
 is_made() {
   local which='import sys; print(sys.version, sys.base_prefix)' made
+  [ -x "$BIN/pip" ] && [ ! -e "$VENV/.interrupted" ] || return
   made=$("$BIN/python" -c "$which" 2>/dev/null) || return
   [ -z "${PYTHON:-}" ] || [ "$made" = "$("$PYTHON" -c "$which" 2>/dev/null)" ]
 }
@@ -50,7 +51,11 @@ install() {
   if ! is_made; then
     local python
     python=$(find_python)
+    if [ -n "$(ls -A "$VENV" 2>/dev/null)" ] && [ ! -f "$VENV/pyvenv.cfg" ] && [ -n "${CUBE_VENV:-}" ]; then
+      lack "$VENV has files, and is not a virtual environment" "set CUBE_VENV to a new directory"
+    fi
     echo "Making a virtual environment in $VENV …" >&2
+    trap 'rm -rf "$VENV"; exit 130' INT TERM HUP
     "$python" -m venv --clear "$VENV" >/dev/null 2>&1 || {
       rm -rf "$VENV"
       lack "python3 cannot make virtual environments" "sudo apt-get install -y python3-venv"
@@ -62,9 +67,12 @@ install() {
     return
   fi
   [ -z "$extra" ] || want="$ROOT[$extra]"
-  echo "Installing Cube and what it needs …" >&2
+  echo "Installing Cube and what it needs, which takes up to a minute …" >&2
+  # An interrupted pip may leave half a package that counts as installed, so start over next time.
+  trap 'touch "$VENV/.interrupted"; exit 130' INT TERM HUP
   "$BIN/python" -m pip install -qq --disable-pip-version-check \
     --constraint "$ROOT/scripts/constraints.txt" --editable "$want" ||
     lack "the packages could not be installed" "look at pip's message above; is the network there?"
+  trap - INT TERM HUP
   printf '%s\n' "$target" >"$stamp"
 }

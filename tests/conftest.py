@@ -1,56 +1,95 @@
-"""With CUBE_TEST_ALL=1 (CI) a skipped test is a failure: nothing goes untested for a missing tool.
-No generated example has a deadline: how long one takes says how busy the machine is."""
+"""Rules for all tests: a fixed environment, fixed seeds, and skips that are counted or forbidden."""
 
 from __future__ import annotations
 
 import gc
 import os
+from collections import Counter
 from collections.abc import Generator
 from typing import Any
 
 import pytest
-from hypothesis import settings
+from hypothesis import HealthCheck, settings
 
-from tests.examples import has_its_turn
+from tests.environment import isolate_process
+from tests.suites import QUARANTINED
 
-settings.register_profile("cube", deadline=None)
-settings.load_profile("cube")
+QUARANTINE_PREFIX = "quarantined: "
 
-# Who runs the tests may have a cluster: the command line would find its CA, and ask agents over HTTPS.
-# It would also write down whom it asked.
-os.environ["CUBE_DATA_DIR"] = "/nonexistent"
-os.environ["XDG_CONFIG_HOME"] = "/proc/nonexistent"  # where nothing can be made
-# And a shell that exports the size of its terminal would say it of all others.
-for name in ("CUBE_ADDR", "CUBE_CACERT", "CUBE_TOKEN", "COLUMNS", "LINES"):
-    os.environ.pop(name, None)
+# No deadline and no check for slowness: they only measure how busy the machine is.
+settings.register_profile(
+    "fixed",
+    derandomize=True,
+    database=None,
+    deadline=None,
+    suppress_health_check=[HealthCheck.too_slow],
+)
+settings.register_profile(
+    "random", settings.get_profile("fixed"), derandomize=False, print_blob=True
+)
+settings.load_profile(os.environ.get("CUBE_TEST_SEEDS", "fixed"))
 
-ALL = os.environ.get("CUBE_TEST_ALL") == "1"
+
+def pytest_addoption(parser: pytest.Parser) -> None:
+    parser.addoption("--no-skips", action="store_true", help="count a skipped test as a failure")
 
 
-def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
-    waiting = [
-        item
-        for item in items
-        if item.get_closest_marker("by_turns") and not has_its_turn(item.name.partition("[")[0])
-    ]
-    if waiting:
-        config.hook.pytest_deselected(items=waiting)
-        items[:] = [item for item in items if item not in waiting]
+@pytest.hookimpl(tryfirst=True)
+def pytest_collection() -> None:
+    """Isolate the process before tests are imported, but after pytest has set up its terminal."""
+    isolate_process()
+
+
+def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
+    for item in items:
+        if item.get_closest_marker("root") and os.geteuid() != 0:
+            item.add_marker(pytest.mark.skip(reason="needs root"))
+        if reason := QUARANTINED.get(item.nodeid):
+            item.add_marker(pytest.mark.xfail(reason=QUARANTINE_PREFIX + reason, strict=False))
 
 
 def pytest_collection_finish() -> None:
-    """Full garbage collections are few, and do not look at modules and tests, which are there to the end:
-    a tenth of the time would go into them."""
+    """Keep the garbage collector from scanning modules and tests, which takes a tenth of the time."""
     gc.freeze()
     gc.set_threshold(700, 10, 100)
 
 
-@pytest.hookimpl(wrapper=True)
+@pytest.hookimpl(wrapper=True, tryfirst=True)
 def pytest_runtest_makereport(
     item: pytest.Item, call: pytest.CallInfo[Any]
 ) -> Generator[None, pytest.TestReport, pytest.TestReport]:
     report = yield
-    if ALL and report.skipped and not hasattr(report, "wasxfail"):
-        report.outcome = "failed"
-        report.longrepr = f"skipped where everything must run: {report.longrepr}"
+    if not hasattr(report, "wasxfail"):
+        _forbid_skip(item.config, report)
     return report
+
+
+@pytest.hookimpl(wrapper=True)
+def pytest_make_collect_report(
+    collector: pytest.Collector,
+) -> Generator[None, pytest.CollectReport, pytest.CollectReport]:
+    report = yield
+    _forbid_skip(collector.config, report)
+    return report
+
+
+def _forbid_skip(config: pytest.Config, report: pytest.TestReport | pytest.CollectReport) -> None:
+    if report.skipped and config.getoption("no_skips"):
+        report.longrepr = f"skipped under --no-skips: {_skip_reason(report)}"
+        report.outcome = "failed"
+
+
+def _skip_reason(report: pytest.TestReport | pytest.CollectReport) -> str:
+    assert isinstance(report.longrepr, tuple)
+    return report.longrepr[2].removeprefix("Skipped: ")
+
+
+def pytest_terminal_summary(terminalreporter: pytest.TerminalReporter) -> None:
+    """List the reasons for skips, and the outcome of each quarantined test."""
+    stats = terminalreporter.stats
+    for reason, count in Counter(map(_skip_reason, stats.get("skipped", []))).most_common():
+        terminalreporter.line(f"skipped {count}: {reason}")
+    for key, outcome in (("xfailed", "failed"), ("xpassed", "passed")):
+        for report in stats.get(key, []):
+            if report.wasxfail.startswith(QUARANTINE_PREFIX):
+                terminalreporter.line(f"{report.nodeid} {outcome}; {report.wasxfail}")

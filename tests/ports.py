@@ -1,7 +1,7 @@
-"""Ports for what a test starts: one place, so that nothing that runs at the same time gets the same.
+"""Ports for the servers and tasks that tests start.
 
-They are below the range that the kernel hands out to outgoing connections, and below what tasks get.
-Parts of the suite that run side by side (parts.py) each have a share of their own.
+Each pytest-xdist worker has its own share, so tests that run at the same time never get the same port. All
+ports are below the range that the kernel uses for outgoing connections.
 """
 
 from __future__ import annotations
@@ -12,15 +12,23 @@ import socket
 import threading
 from collections.abc import Iterator
 
-FIRST, LAST = 10_240, 19_999
+SERVER_PORTS = range(10_240, 20_000)
+TASK_PORTS = range(21_000, 30_000)  # `cube dev` uses the default range, which starts at 20,000
 _KINDS = (socket.SOCK_STREAM, socket.SOCK_DGRAM)
 _lock = threading.Lock()
 
 
-def share(told: str) -> range:
-    """`FIRST-LAST`, or all there are when nothing is told."""
-    first, _, last = told.partition("-") if told else (str(FIRST), "", str(LAST))
-    return range(int(first), int(last) + 1)
+def worker_share(ports: range) -> range:
+    """Return the part of `ports` that belongs to this test process."""
+    number = int(os.environ.get("PYTEST_XDIST_WORKER", "gw0").removeprefix("gw"))
+    size = len(ports) // int(os.environ.get("PYTEST_XDIST_WORKER_COUNT", "1"))
+    return ports[number * size : (number + 1) * size]
+
+
+def task_port_range() -> str:
+    """Return this test process's value for the agent setting `[bind] port_range`."""
+    ports = worker_share(TASK_PORTS)
+    return f"{ports[0]}-{ports[-1]}"
 
 
 def _in_turn(ports: range) -> Iterator[int]:
@@ -32,7 +40,7 @@ def _in_turn(ports: range) -> Iterator[int]:
             yield ports[(start + offset) % len(ports)]
 
 
-_ports = _in_turn(share(os.environ.get("CUBE_TEST_PORTS", "")))
+_ports = _in_turn(worker_share(SERVER_PORTS))
 
 
 def free_ports(count: int, host: str = "127.0.0.1") -> list[int]:
@@ -40,7 +48,7 @@ def free_ports(count: int, host: str = "127.0.0.1") -> list[int]:
     there are such."""
     found: list[int] = []
     with _lock:
-        for _ in range(LAST - FIRST):
+        for _ in SERVER_PORTS:
             port = next(_ports)
             if _is_free(host, port):
                 found.append(port)

@@ -2,19 +2,17 @@
 
 from __future__ import annotations
 
+import atexit
 import contextlib
+import functools
 import os
 import secrets
-import subprocess
-import sys
 from pathlib import Path
 from typing import Any
 
 import docker
 import docker.errors
 import msgspec
-import pytest
-import requests
 
 from cube.adapters.docker_driver import DockerDriver, DockerSettings
 from cube.adapters.docker_engine import networks, transport
@@ -24,8 +22,8 @@ from cube.model.launch import Launch, Observation
 from cube.model.spec import DockerOptions
 from cube.ports.driver import Driver
 from tests.contract.driver_cases import until
+from tests.contract.private_engine import add_image, private_engine
 
-CHECKOUT = Path(__file__).resolve().parents[2]
 ENGINE_ENV = "CUBE_TEST_DOCKER_HOST"
 DEFAULT_HOST = "unix:///var/run/docker.sock"
 IMAGE = "busybox:latest"
@@ -45,24 +43,19 @@ def connect(host: str) -> docker.APIClient:
     return transport.connect({"base_url": host}, PROBE_S)
 
 
+@functools.cache
 def engine_for_tests() -> str:
-    """The host of an engine that answers and has the image; skips the test when there is none."""
-    host = os.environ.get(ENGINE_ENV, DEFAULT_HOST)
-    try:
-        with contextlib.closing(connect(host)) as client:
-            client.ping()
-    except (docker.errors.DockerException, requests.RequestException) as error:
-        pytest.skip(
-            f"no Docker Engine at {host}: scripts/test-engine start DIR, and set {ENGINE_ENV}"
-            f" to what it prints ({error})"
-        )
-    add_image(host)
-    return host
+    """Return the address of an engine that has the image, or skip the test.
 
-
-def add_image(host: str) -> None:
-    script = CHECKOUT / "scripts" / "busybox-image"
-    subprocess.run([sys.executable, script, "--host", host], check=True, capture_output=True)
+    Each test process starts an engine of its own, because tests remove images and count containers. An
+    installed engine is used only if CUBE_TEST_DOCKER_HOST names it.
+    """
+    if host := os.environ.get(ENGINE_ENV):
+        add_image(host)
+        return host
+    stack = contextlib.ExitStack()
+    atexit.register(stack.close)
+    return stack.enter_context(private_engine("--net", "bridge")).host
 
 
 class DockerRig:

@@ -15,10 +15,15 @@ from pathlib import Path
 
 import pytest
 
-from tests.contract.docker_rig import CHECKOUT, add_image
-
+CHECKOUT = Path(__file__).resolve().parents[2]
+PROGRAMS = ("dockerd", "containerd", "ip", "busybox")
 STOPS_S = 60.0  # for a signal to take effect
 SCRIPT = CHECKOUT / "scripts" / "test-engine"
+
+
+def add_image(host: str) -> None:
+    script = CHECKOUT / "scripts" / "busybox-image"
+    subprocess.run([sys.executable, script, "--host", host], check=True, capture_output=True)
 
 
 class PrivateEngine:
@@ -71,11 +76,11 @@ def private_engine(*flags: str, own_network: bool = False) -> Iterator[PrivateEn
     """Started with those flags of scripts/test-engine, and with the image; skips where it cannot be.
     `own_network`: this host's loopback is not the engine's."""
     if os.geteuid() != 0:
-        pytest.skip("a private Docker Engine needs root")
+        pytest.skip("needs root and Docker")
     path = f"{os.environ['PATH']}:/usr/sbin:/sbin"
-    if missing := [name for name in ("dockerd", "containerd") if not shutil.which(name, path=path)]:
-        pytest.skip(f"{', '.join(missing)} missing: apt-get install -y docker.io")
-    home = Path(tempfile.mkdtemp(prefix="cube", dir="/tmp"))  # short: a socket's path is bounded
+    if missing := [name for name in PROGRAMS if not shutil.which(name, path=path)]:
+        pytest.skip(f"needs {', '.join(missing)}: apt-get install docker.io busybox-static")
+    home = Path(tempfile.mkdtemp(prefix="engine-"))  # not tmp_path: too long for a socket
     engine = PrivateEngine(home, *flags, own_network=own_network)
     try:
         engine.start()

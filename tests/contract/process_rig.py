@@ -170,7 +170,7 @@ class ProcessRig:
 @contextlib.contextmanager
 def open_directory() -> Iterator[Path]:
     """One that every account of the host can enter, as no directory of pytest is."""
-    with tempfile.TemporaryDirectory(prefix="cube-test-", dir="/tmp") as directory:
+    with tempfile.TemporaryDirectory(prefix="cube-test-") as directory:
         os.chmod(directory, 0o755)
         yield Path(directory)
 

@@ -19,7 +19,7 @@ from pathlib import Path
 import pytest
 from playwright.async_api import Browser, Error, Page, async_playwright, expect
 
-from tests.faults.networks import inside
+from tests.faults.networks import inside, namespace_name
 
 CHROMIUM = shutil.which("chromium") or ""
 LOAD_MS = 30_000  # for anything, on a busy machine
@@ -96,7 +96,7 @@ async def _pump(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> N
 async def eyes(directory: Path) -> AsyncIterator[Eyes]:
     """`directory`: for the program that starts the browser."""
     must_have_a_browser()
-    namespace = f"cube-eyes-{os.getpid()}"
+    namespace = namespace_name("browser")
     subprocess.run(["ip", "netns", "add", namespace], check=True)
     try:
         subprocess.run(["ip", "-n", namespace, "link", "set", "lo", "up"], check=True)

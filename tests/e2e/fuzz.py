@@ -30,12 +30,10 @@ from schemathesis.specs.openapi.checks import (
 )
 
 from tests.e2e.harness import TestCluster, wait_for
-from tests.examples import some
 
 ROLES = ("nobody", "viewer", "deployer", "operator")
 WEATHER = {503, 504, 507}  # of statuses above 500 the only ones that a request may lead to
 ASK_S = 30.0
-LEAST = 40  # operations that are tried with each commit
 CHECKS = [
     status_code_conformance,
     content_type_conformance,
@@ -153,12 +151,12 @@ class Fuzz:
     seconds: float = 0.0
 
     def run(self, only: str = "") -> None:
-        """`only`: a pattern of operations, such as `POST /v1/jobs`. Where time is short, some of them."""
+        """`only`: a pattern of operations, such as `POST /v1/jobs`."""
         at, began = self.at, time.monotonic()
         schema = schemathesis.openapi.from_dict(at.ask("GET", "/v1/openapi.json"))
         found: Any = schema.get_all_operations()
         operations = [one.ok() for one in found if re.search(only, one.ok().label)]
-        for operation in sorted(some(operations, LEAST), key=lambda one: "rotate-ca" in one.path):
+        for operation in sorted(operations, key=lambda one: "rotate-ca" in one.path):
             at.mend()
             if operation.label in ("POST /v1/jobs", "POST /tasks"):  # made-up commands are not run
                 at.ask("PUT", "/v1/nodes/n1/eligibility", {"eligible": False})

@@ -21,7 +21,7 @@ from typing import Any, TypeVar
 from cube.agent.cleanup import end_tasks_now
 from cube.config import load
 from cube.model.errors import CubeError
-from tests.ports import free_ports
+from tests.ports import free_ports, task_port_range
 
 ROOT = Path(__file__).resolve().parents[2]
 EXAMPLES = ROOT / "cube" / "examples"
@@ -163,7 +163,9 @@ class TestCluster:
             "--gossip", str(node.gossip), *arguments,
         ]  # fmt: skip
         command += ["--bind", node.host] if self.is_secure else ["--insecure"]
-        environment = {"CUBE_DRIVERS_PROCESS_ENABLED": "on"} if self.is_secure else {}
+        environment = {"CUBE_BIND_PORT_RANGE": task_port_range()}
+        if self.is_secure:
+            environment["CUBE_DRIVERS_PROCESS_ENABLED"] = "on"
         if self.token and join:
             environment["CUBE_JOIN_TOKEN"] = self.token
         for other in join:

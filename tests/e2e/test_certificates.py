@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import itertools
+import os
 import urllib.request
 from collections.abc import Iterator
 from pathlib import Path
@@ -100,12 +101,17 @@ def secrets(cluster: TestCluster) -> set[str]:
 
 
 def orders_under_way() -> list[int]:
-    """The processes of them."""
-    found = psutil.process_iter(["cmdline"])
-    return [one.pid for one in found if MODULE in (one.info["cmdline"] or ())]
+    """Return the pids of this cluster's ordering processes, including those of a killed agent."""
+    found = psutil.process_iter(["cmdline", "environ"])
+    worker = os.environ.get("PYTEST_XDIST_WORKER")
+    return [
+        one.pid
+        for one in found
+        if MODULE in (one.info["cmdline"] or ())
+        and (one.info["environ"] or {}).get("PYTEST_XDIST_WORKER") == worker
+    ]
 
 
-@pytest.mark.by_turns
 def test_an_order_outlives_its_leader_and_is_not_made_twice(
     cluster: TestCluster, proxies: Proxies, authority: Pebble, tmp_path: Path
 ) -> None:

@@ -178,7 +178,6 @@ def test_the_books_own_api_and_verbs(
     wait_for("it has ended", lambda: cluster.tasks() == [])
 
 
-@pytest.mark.by_turns
 def test_images_that_cube_pulled_go_when_asked_and_nobody_elses(
     tmp_path: Path, engine: docker.APIClient
 ) -> None:

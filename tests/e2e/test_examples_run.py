@@ -16,7 +16,6 @@ from tests.documented.pages import Page, pages
 from tests.documented.shell import run_page, steps_of
 from tests.documented.world import World
 from tests.e2e.harness import TestCluster
-from tests.examples import some
 
 pytestmark = [pytest.mark.e2e, pytest.mark.docker]
 
@@ -39,13 +38,13 @@ def world(tmp_path_factory: pytest.TempPathFactory) -> Iterator[World]:
         cluster.stop()
 
 
-@pytest.mark.parametrize("name", some(list(PAGES)))
+@pytest.mark.parametrize("name", list(PAGES))
 def test_a_page_does_what_it_shows(name: str, world: World, tmp_path: Path) -> None:
     _run(PAGES[name], world, tmp_path)
 
 
 def test_the_help_of_commands_does_what_it_shows(world: World, tmp_path: Path) -> None:
-    _run(help_page(some(list(EXAMPLES))), world, tmp_path)
+    _run(help_page(list(EXAMPLES)), world, tmp_path)
 
 
 def _run(page: Page, world: World, folder: Path) -> None:

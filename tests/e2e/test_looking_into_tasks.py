@@ -111,7 +111,6 @@ def test_the_output_of_a_job_is_one_stream_from_any_node(cluster: TestCluster) -
         assert [line["at"] for line in lines] == sorted(line["at"] for line in lines)
 
 
-@pytest.mark.by_turns
 def test_a_task_that_never_stops_writing_harms_no_agent(cluster: TestCluster) -> None:
     """It is followed through the other node by somebody who reads little. Memory is bounded, the API
     answers, and what could not be kept for the reader is told."""

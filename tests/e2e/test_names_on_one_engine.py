@@ -43,7 +43,6 @@ def asked(cluster: TestCluster, task: str, name: str) -> str:
 
 
 @pytest.mark.parametrize("nodes", [1, 3])
-@pytest.mark.by_turns
 def test_a_compose_file_whose_services_name_each_other(
     docker_cluster: TestCluster, engine: docker.APIClient, nodes: int
 ) -> None:
@@ -82,7 +81,6 @@ def test_a_compose_file_whose_services_name_each_other(
     assert engine.networks(filters={"label": label}) == []
 
 
-@pytest.mark.by_turns
 def test_each_job_has_its_own_db(docker_cluster: TestCluster, tmp_path: Path) -> None:
     cluster = docker_cluster
     started(cluster, 1)
@@ -111,7 +109,6 @@ publish = {port}
 """
 
 
-@pytest.mark.by_turns
 def test_one_of_the_tasks_has_a_published_port_and_so_has_one_of_the_next_version(
     docker_cluster: TestCluster, tmp_path: Path
 ) -> None:
@@ -141,7 +138,6 @@ command = ["sleep", "1000"]
 """
 
 
-@pytest.mark.by_turns
 def test_an_address_of_a_service_is_its_name_on_the_engine_or_there_is_none(
     docker_cluster: TestCluster, tmp_path: Path
 ) -> None:

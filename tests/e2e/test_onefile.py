@@ -44,7 +44,6 @@ def built(tmp_path_factory: pytest.TempPathFactory) -> Path:
     return out
 
 
-@pytest.mark.by_turns
 def test_the_same_commit_gives_the_same_bytes(built: Path, tmp_path: Path) -> None:
     payload = tmp_path / "payload"
     pack(payload, *identify(), level=1)  # gzip takes as long as all the rest

@@ -19,7 +19,6 @@ def by_group(cluster: TestCluster) -> dict[str, Json]:
     return {task["group"]: task for task in cluster.serving("partners", 3)}
 
 
-@pytest.mark.by_turns
 def test_it_follows_the_container_whose_network_it_has(
     docker_cluster: TestCluster, engine: docker.APIClient
 ) -> None:

@@ -223,7 +223,6 @@ def test_a_job_that_is_removed_and_run_again_finds_nobody_in_its_directory(
         assert list(directory.iterdir()) == []
 
 
-@pytest.mark.by_turns
 def test_a_node_that_joins_gets_its_part(nodes: TestCluster) -> None:
     nodes.cube("cluster", "settings", "rebalance=on")
     submit(nodes, sleeper("even", 6))

@@ -17,7 +17,6 @@ from tests.e2e.harness import Node, TestCluster, same, wait_for
 pytestmark = pytest.mark.e2e
 
 
-@pytest.mark.by_turns
 def test_leadership_is_handed_over_by_hand_and_by_a_drain(cluster: TestCluster) -> None:
     cluster.form(4)
     voters = cluster.voters(3)
@@ -55,7 +54,6 @@ def test_leadership_is_handed_over_by_hand_and_by_a_drain(cluster: TestCluster) 
     assert cluster.leader().get("/v1/status")["term"] == term + 1
 
 
-@pytest.mark.by_turns
 def test_a_cluster_that_lost_its_quorum_goes_on_from_one_survivor(cluster: TestCluster) -> None:
     cluster.form(3)
     cluster.run("--name", "x", "--count", "3", "--", "sleep", "1000")
@@ -107,7 +105,6 @@ def test_a_cluster_that_lost_its_quorum_goes_on_from_one_survivor(cluster: TestC
     wait_for("they have it all", lambda: jobs_at(writes) == {"x", "y", "z", "w", "v"})
 
 
-@pytest.mark.by_turns
 def test_an_old_voter_that_comes_back_is_no_trouble(cluster: TestCluster) -> None:
     """It is refused by the recovered cluster, told why, and takes nothing with it."""
     cluster.form(3)
@@ -141,7 +138,6 @@ def test_an_old_voter_that_comes_back_is_no_trouble(cluster: TestCluster) -> Non
     assert "w" not in jobs_at_any(back)
 
 
-@pytest.mark.by_turns
 def test_a_state_saved_on_a_follower_is_restored_elsewhere(cluster: TestCluster) -> None:
     cluster.form(3)
     cluster.run("--name", "x", "--count", "2", "--", "sleep", "1000")
@@ -190,7 +186,6 @@ env = { DB = { secret = "db" } }
 """
 
 
-@pytest.mark.by_turns
 def test_recovered_and_restored_where_nobody_is_trusted_without_proof(
     cluster: TestCluster,
 ) -> None:

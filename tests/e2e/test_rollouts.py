@@ -125,7 +125,6 @@ def test_tasks_that_crash_at_once_do_not_fill_the_log(three: TestCluster) -> Non
     print(f"{counted} entries in {CRASH_S} s")
 
 
-@pytest.mark.by_turns
 def test_a_system_job_meets_a_fourth_node_and_its_drain(three: TestCluster) -> None:
     agent = {
         "driver": "docker",

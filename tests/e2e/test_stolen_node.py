@@ -274,7 +274,6 @@ def test_a_compromised_node_is_removed_and_all_keys_are_replaced(
     assert "copy ca.crt from the data directory of a node" in refused
 
 
-@pytest.mark.by_turns
 def test_a_state_that_was_saved_in_the_middle_is_restored_and_goes_on(
     secure: TestCluster, tmp_path: Path
 ) -> None:

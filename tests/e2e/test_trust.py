@@ -161,7 +161,6 @@ def enrolled_and_lost(node: Node, through: Node, token: str) -> None:
     assert "certificate_pem" in answer
 
 
-@pytest.mark.by_turns
 def test_a_join_token_is_for_as_many_nodes_and_as_long_as_it_says(secure: TestCluster) -> None:
     secure.form(1)
     first = secure.nodes[0]

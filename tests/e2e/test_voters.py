@@ -53,7 +53,6 @@ def test_two_nodes_have_one_voter_and_a_learner_that_does_everything(cluster: Te
     assert second.get("/v1/status")["role"] == "learner"
 
 
-@pytest.mark.by_turns
 def test_a_dead_voter_is_replaced_by_the_learner(quick: TestCluster) -> None:
     quick.form(4)
     voters = quick.voters(3)
@@ -84,7 +83,6 @@ def test_a_dead_voter_is_replaced_by_the_learner(quick: TestCluster) -> None:
     assert roles == ["leader", "learner", "voter", "voter"]
 
 
-@pytest.mark.by_turns
 def test_the_leader_is_killed_while_voters_are_replaced(quick: TestCluster) -> None:
     """At any time: also between a removal and the addition that belongs to it."""
     quick.form(5)

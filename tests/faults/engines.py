@@ -25,7 +25,9 @@ class HostsWithEngines(Hosts):
     """Commands find their host's engine in DOCKER_HOST. It has the image busybox."""
 
     def __init__(self, count: int) -> None:
-        self._homes = Path(tempfile.mkdtemp(prefix="cn-", dir="/tmp"))  # sockets need short paths
+        self._homes = Path(
+            tempfile.mkdtemp(prefix="engines-")
+        )  # not tmp_path: too long for a socket
         super().__init__(count)
         try:
             for number in range(1, count + 1):

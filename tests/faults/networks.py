@@ -77,10 +77,10 @@ class Hosts:
     _lock = threading.Lock()
 
     def __init__(self, count: int) -> None:
-        _sweep()
+        remove_stale_namespaces()
         with Hosts._lock:
             Hosts._made += 1
-            self._name = f"{_PREFIX}-{os.getpid()}-{Hosts._made}"
+            self._name = namespace_name(str(Hosts._made))
         self.count = count
         try:
             self._make()
@@ -186,8 +186,13 @@ def why_no_hosts() -> str:
     return ""
 
 
-def _sweep() -> None:
-    """What a killed test left is gone."""
+def namespace_name(label: str) -> str:
+    """Return a name for a network namespace, by which it is found if this process is killed."""
+    return f"{_PREFIX}-{os.getpid()}-{label}"
+
+
+def remove_stale_namespaces() -> None:
+    """Remove the network namespaces of test processes that no longer exist."""
     for path in _NAMESPACES.glob(f"{_PREFIX}-*"):
         pid = path.name.split("-")[1]
         if not Path("/proc", pid).exists():

@@ -16,7 +16,6 @@ pytestmark = pytest.mark.e2e
 EVENTS = 10
 
 
-@pytest.mark.by_turns
 def test_members_come_and_go_and_nothing_is_lost() -> None:
     with on_loopback() as cluster:
         churn = Churn(cluster, seed=1, pause_s_max=0.5)
@@ -26,7 +25,6 @@ def test_members_come_and_go_and_nothing_is_lost() -> None:
     print(f"longest gap {max(churn.gaps_s):.2f} s", "\n".join(churn.story))
 
 
-@pytest.mark.by_turns
 def test_a_node_that_knew_only_nodes_that_are_gone_is_found() -> None:
     """Nobody whom it could ask is there any more; those who are there know it, and gossip with it."""
     with directory_for_disks() as directory:
@@ -52,7 +50,6 @@ def voters(agent: Agent) -> set[str]:
     return {voter["name"] for voter in told["voters"]}
 
 
-@pytest.mark.by_turns
 def test_time_without_a_leader_is_not_counted(tmp_path: Path) -> None:
     watch = LeaderWatch(FaultCluster(tmp_path, Loopback()))
     watch.leaderless = [(0.0, 1.0), (2.0, 4.0)]

@@ -5,7 +5,6 @@ from __future__ import annotations
 
 import pytest
 
-from tests.examples import some
 from tests.faults.cluster import FaultCluster
 from tests.faults.nemeses import CLOCKS, DISKS, NETWORK
 from tests.faults.rounds import Round
@@ -18,7 +17,7 @@ NEMESES = [*NETWORK, *CLOCKS, *DISKS]
 ON_FIVE = ["isolate the leader", "partial"]
 
 
-@pytest.mark.parametrize("nemesis", some(NEMESES))
+@pytest.mark.parametrize("nemesis", NEMESES)
 def test_registers_hold(three: FaultCluster, nemesis: str) -> None:
     seed = 2_000 + NEMESES.index(nemesis)
     fault_s = LEADER_S if "leader" in nemesis else OTHER_S
@@ -26,7 +25,7 @@ def test_registers_hold(three: FaultCluster, nemesis: str) -> None:
     assert not result.undecided
 
 
-@pytest.mark.parametrize("nemesis", some(ON_FIVE))
+@pytest.mark.parametrize("nemesis", ON_FIVE)
 def test_registers_hold_on_five(five: FaultCluster, nemesis: str) -> None:
     seed = 2_100 + ON_FIVE.index(nemesis)
     result = Round(five, nemesis, seed, LEADER_S).run()

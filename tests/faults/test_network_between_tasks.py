@@ -88,7 +88,6 @@ for at in env["DB"], env["CUBE_SERVICE_API_HTTP"], env["CUBE_SERVICE_DB_HOST"] +
 """
 
 
-@pytest.mark.by_turns
 def test_the_address_of_a_service_in_an_environment_leads_to_it(tmp_path: Path) -> None:
     with networked(2, CUBE_DRIVERS_PROCESS_ENABLED="on") as cluster:
         cluster.cube("cluster", "settings", "policy=spread")
@@ -107,7 +106,6 @@ def test_the_address_of_a_service_in_an_environment_leads_to_it(tmp_path: Path) 
         assert {task["id"]: task["attempt"] for task in cluster.tasks("web")} == before
 
 
-@pytest.mark.by_turns
 def test_a_service_with_the_network_of_another_one_finds_the_others() -> None:
     with networked(2) as cluster:
         cluster.cube("run", str(NAMES.with_name("partners.yaml")))  # web reaches client as tunnel
@@ -285,7 +283,6 @@ def is_git(cluster: Networked, host: int) -> bool:
         return False
 
 
-@pytest.mark.by_turns
 def test_a_host_that_dies_is_left_and_may_come_back_as_another_node(shop: Networked) -> None:
     """New connections find other tasks within seconds, open ones are reset once it is down. Removed, it
     joins anew with an empty data directory: without a network while its host has that range already."""

@@ -65,7 +65,6 @@ def test_source_code_becomes_tasks_on_every_host(cluster: Networked, tmp_path: P
     assert "from this cluster" in cluster.cube("status", "own")
 
 
-@pytest.mark.by_turns
 def test_the_node_that_took_an_image_dies_right_after(cluster: Networked, tmp_path: Path) -> None:
     taker = cluster.agents[1]
     with contextlib.closing(docker.APIClient(base_url=cluster.network.engine(1))) as client:

@@ -5,7 +5,6 @@ from __future__ import annotations
 
 import pytest
 
-from tests.examples import some
 from tests.faults.cluster import FaultCluster
 from tests.faults.nemeses import PROCESSES
 from tests.faults.rounds import Round
@@ -13,7 +12,7 @@ from tests.faults.rounds import Round
 pytestmark = pytest.mark.e2e
 
 
-@pytest.mark.parametrize("nemesis", some(list(PROCESSES), 2))
+@pytest.mark.parametrize("nemesis", list(PROCESSES))
 def test_registers_hold(local: FaultCluster, nemesis: str) -> None:
     result = Round(local, nemesis, seed=1_000 + list(PROCESSES).index(nemesis)).run()
     assert not result.undecided

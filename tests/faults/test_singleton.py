@@ -142,7 +142,6 @@ CASES: dict[str, Callable[[Agent, Agent], list[Agent]]] = {
 
 
 @pytest.mark.parametrize("case", CASES)
-@pytest.mark.by_turns
 def test_the_witness_never_hears_two(cluster: FaultCluster, witness: Witness, case: str) -> None:
     network = cluster.network
     assert isinstance(network, Hosts)

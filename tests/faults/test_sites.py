@@ -229,7 +229,6 @@ def test_without_an_agent_a_site_goes_on_and_its_proxy_starts_again(shop: Shop) 
     shop.wait()
 
 
-@pytest.mark.by_turns
 def test_why_names_the_host_whose_port_another_program_has(shop: Shop) -> None:
     cluster = shop.cluster
     cluster.cube("stop", INGRESS_JOB)

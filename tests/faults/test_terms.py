@@ -94,7 +94,6 @@ def test_a_leader_that_returns_follows_in_the_term_of_the_others(
     assert term_of(five.agents) == during
 
 
-@pytest.mark.by_turns
 def test_a_leader_that_is_cut_off_accepts_nothing(five: FaultCluster) -> None:
     """No write that it is sent after the cut is ever acknowledged. Once it has noticed, it says at
     once that nothing was done, and that is true."""

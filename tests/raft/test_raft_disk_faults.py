@@ -156,7 +156,6 @@ def fill(path: Path) -> None:
                     pass
 
 
-@pytest.mark.by_turns
 async def test_a_disk_that_is_really_full(disk: Disk, tmp_path: Path) -> None:
     """Three processes, the first one's disk filled to the last block and emptied again."""
     processes = Processes(tmp_path, snapshot_every=100_000)

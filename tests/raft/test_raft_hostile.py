@@ -70,7 +70,6 @@ class Witness:
             await asyncio.sleep(0.05)
 
 
-@pytest.mark.by_turns
 async def test_nothing_breaks_grows_or_changes_hands(
     processes: Any, tmp_path: Path, capfd: pytest.CaptureFixture[str]
 ) -> None:

@@ -170,12 +170,15 @@ def nonsense(target: Target) -> str:
 @attack("any account of the host", "read the join token in the list of processes")
 def the_process_list(target: Target) -> str:
     looked = 0
+    # Only this cluster's tokens count: other tests put theirs on command lines on purpose.
+    tokens = [target.cluster.token, *target.tokens.values()]
+    assert all(tokens)
     for path in Path("/proc").glob("[0-9]*/cmdline"):
         with contextlib.suppress(OSError):
             words = path.read_bytes()
             looked += 1
-            assert b"CUBE-1-" not in words, words.replace(b"\0", b" ")[:200]
-            assert b"cube_" not in words, words.replace(b"\0", b" ")[:200]
+            for token in tokens:
+                assert token.encode() not in words, words.replace(b"\0", b" ")[:200]
     for node in target.nodes:
         assert "CUBE-1-" not in node.log.read_text().partition("is ready")[0]
     return f"{looked} processes, {len(target.nodes)} agents among them: none shows one"

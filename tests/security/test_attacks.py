@@ -8,7 +8,6 @@ from collections.abc import Iterator
 
 import pytest
 
-from tests.examples import some
 from tests.security import strangers, tasks, users  # noqa: F401 - they fill the table
 from tests.security.rig import Target, make_target
 from tests.security.table import ATTACKS, Attack
@@ -30,7 +29,7 @@ def target(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Target]:
     made.cluster.stop()
 
 
-@pytest.mark.parametrize("one", some(ATTACKS, len(ATTACKS) // 2), ids=lambda one: one.name)
+@pytest.mark.parametrize("one", ATTACKS, ids=lambda one: one.name)
 def test_it_does_not_get_what_it_wants(target: Target, one: Attack) -> None:
     target.bring_back()
     target.check_well()

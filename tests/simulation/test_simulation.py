@@ -1,4 +1,4 @@
-"""Some stories of simulated clusters; and that the simulator finds what was planted for it."""
+"""Simulated clusters with fixed seeds, and a check that the simulator finds bugs planted for it."""
 
 from __future__ import annotations
 
@@ -10,41 +10,56 @@ from typing import Any
 
 import pytest
 
-from tests.examples import PART, commit_seed, some
 from tests.simulation.planted import PLANTED
 
 SIMULATE = Path(__file__).parent.parent.parent / "scripts" / "simulate"
-CPU_S = 30  # of a processor, for seeds that nobody has tried
 FAILED = 1
-SEEDS_MAX = 20  # most need one, some half a dozen
+SEEDS_MAX = 20  # most bugs need one seed, some half a dozen
+BUSY_SEEDS = (3, 4, 5)
+# Every seed that has ever failed, as arguments of scripts/simulate. Never remove one.
+FAILED_BEFORE = (
+    "--seed 70009",  # `cube node rm` through a node that was behind let two singletons run
+)
 
 
 def simulate(*arguments: object) -> tuple[int, dict[str, Any], str]:
-    """Exit code, summary, and what was said of failures. In a process of its own: the order of sets is
-    part of a story."""
+    """Return the exit code, summary and failure report of scripts/simulate.
+
+    It runs in its own process, because planted bugs patch Cube and the hash seed must be fixed.
+    """
     done = subprocess.run(
         [sys.executable, SIMULATE, *map(str, arguments)],
-        capture_output=True, text=True, check=False, timeout=280,
-    )  # fmt: skip
+        capture_output=True,
+        text=True,
+        check=False,
+    )
     assert done.stdout, done.stderr
     return done.returncode, json.loads(done.stdout), done.stderr
 
 
 def test_a_seed_has_one_history() -> None:
-    _, first, _ = simulate("--seed", 1)
-    _, second, _ = simulate("--seed", 1)
-    _, other, _ = simulate("--seed", 2)
-    assert first["history"] == second["history"] != other["history"]
+    runs = [simulate("--seed", seed) for seed in (1, 1, 2)]
+    assert [report for code, _, report in runs if code != 0] == []
+    first, second, other = (summary["history"] for _, summary, _ in runs)
+    assert first == second != other
 
 
-def test_nothing_goes_wrong_in_new_stories() -> None:
-    code, found, said = simulate("--cpu", CPU_S * min(1.0, PART * 4), "--first", commit_seed())
-    assert code == 0, said
-    assert found["virtual_hours"] > 0
+@pytest.mark.parametrize("arguments", [*FAILED_BEFORE, *(f"--busy --seed {n}" for n in BUSY_SEEDS)])
+def test_invariants_hold(arguments: str) -> None:
+    code, summary, report = simulate(*arguments.split())
+    assert code == 0, report
+    assert summary["acknowledged_commands"] > 0
 
 
-@pytest.mark.parametrize("name", some([one.__name__ for one in PLANTED], least=2))
-def test_what_was_planted_is_found(name: str) -> None:
-    """A simulator that finds nothing is of no use."""
+def test_simulator_reports_a_planted_bug() -> None:
+    code, summary, _ = simulate("--planted", "all_replaced_at_once", "--seeds", SEEDS_MAX)
+    assert code == FAILED
+    assert summary["failed_seeds"]
+
+
+@pytest.mark.campaign
+@pytest.mark.timeout(1800)
+@pytest.mark.parametrize("name", [one.__name__ for one in PLANTED])
+def test_every_planted_bug_is_found(name: str) -> None:
     code, _, _ = simulate("--planted", name, "--seeds", SEEDS_MAX)
     assert code == FAILED

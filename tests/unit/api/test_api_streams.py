@@ -254,7 +254,7 @@ async def test_following_output_ends_with_the_task_and_with_the_client() -> None
             await until(lambda: api.local_tasks.followers == 1)
             response.close()
         await until(lambda: api.local_tasks.followers == 0)
-        assert not api.shared.lasting
+        await until(lambda: not api.shared.lasting)  # the handler ends after its reader
 
 
 async def test_following_goes_on_with_the_next_attempt_and_says_nothing_twice() -> None:

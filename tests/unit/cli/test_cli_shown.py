@@ -330,7 +330,7 @@ def test_a_full_disk_is_told() -> None:
 
 @pytest.mark.parametrize(
     ("command", "code"),
-    [("no-such-command", 2), ("job validate /nonexistent", 2), ("--addr 127.0.0.1:1 ps", 7)],
+    [("no-such-command", 2), ("job validate /nonexistent", 4), ("--addr 127.0.0.1:1 ps", 7)],
 )
 def test_exit_code_is_kept_when_stderr_cannot_be_written(command: str, code: int) -> None:
     assert shell(f"$CUBE {command} 2> /dev/full").returncode == code

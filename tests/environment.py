@@ -1,0 +1,59 @@
+"""Give tests the same environment on every machine, so that CI sees the faults that a user sees."""
+
+from __future__ import annotations
+
+import os
+import pwd
+import signal
+from collections.abc import Mapping
+
+# All other variables are dropped. PYTHONUNBUFFERED, for example, once hid a fault from CI.
+KEPT = frozenset({"PATH", "HOME", "TMPDIR", "SUDO_UID", "HYPOTHESIS_STORAGE_DIRECTORY"})
+KEPT_PREFIXES = ("CUBE_TEST_", "CUBE_RAFT_", "PYTEST_")
+# The test of scripts/build downloads packages, perhaps from a mirror or through a proxy.
+DOWNLOAD_PREFIXES = ("PIP_", "SSL_CERT_", "HTTPS_PROXY", "https_proxy")
+LOOPBACK = ",".join(["localhost", "::1", *(f"127.0.0.{last}" for last in range(1, 10))])
+FIXED = {
+    "LANG": "C.UTF-8",
+    "no_proxy": LOOPBACK,
+    # The machine may run a real cluster and a real engine, which tests must not find.
+    "CUBE_DATA_DIR": "/nonexistent",
+    "XDG_CONFIG_HOME": "/proc/nonexistent",  # not even root can create it
+    "DOCKER_HOST": "unix:///nonexistent/docker.sock",
+}
+
+
+def isolated(environment: Mapping[str, str]) -> dict[str, str]:
+    """Return the variables that tests and their child processes get."""
+    defaults = {"PATH": os.defpath, "HOME": _home()}
+    kept = {
+        name: value
+        for name, value in environment.items()
+        if name in KEPT or name.startswith(KEPT_PREFIXES + DOWNLOAD_PREFIXES)
+    }
+    return defaults | kept | FIXED
+
+
+def _home() -> str:
+    try:
+        return pwd.getpwuid(os.geteuid()).pw_dir
+    except KeyError:  # a container that runs under an arbitrary uid
+        return "/nonexistent"
+
+
+def restore_signals() -> None:
+    """Undo what `nohup`, a shell's `&` or another parent did to this process's signals."""
+    signal.pthread_sigmask(signal.SIG_SETMASK, ())
+    for number in signal.valid_signals() - {signal.SIGPIPE, signal.SIGXFSZ}:  # Python ignores these
+        if signal.getsignal(number) is signal.SIG_IGN:
+            is_interrupt = number == signal.SIGINT
+            signal.signal(number, signal.default_int_handler if is_interrupt else signal.SIG_DFL)
+
+
+def isolate_process() -> None:
+    """Reset the variables, signals and umask that this process inherited."""
+    variables = isolated(os.environ)
+    os.environ.clear()
+    os.environ.update(variables)
+    restore_signals()
+    os.umask(0o022)

@@ -1,0 +1,160 @@
+"""The program behind scripts/test: choose the tests, run pytest once, and clean up after it.
+
+Tests start agents and tasks that are designed to outlive their parent. This process is a subreaper (see
+prctl(2)), so all of them remain its descendants and can be ended, however pytest ends.
+"""
+
+from __future__ import annotations
+
+import argparse
+import contextlib
+import ctypes
+import os
+import shutil
+import signal
+import subprocess
+import sys
+import tempfile
+import time
+from collections.abc import Sequence
+from pathlib import Path
+
+import psutil
+
+from tests.environment import restore_signals
+from tests.faults.networks import remove_stale_namespaces
+from tests.suites import ALL, CAMPAIGNS, QUICK, Suite
+
+ROOT = Path(__file__).resolve().parents[1]
+PR_SET_CHILD_SUBREAPER = 36
+STOP_SIGNALS = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP)
+INTERRUPTED = 130
+WORKERS_MAX = 8  # each worker collects all tests, and may start a Docker Engine
+TEARDOWN_TIMEOUT_S = 20  # for fixtures after Ctrl-C
+KILL_TIMEOUT_S = 20
+POLL_S = 0.05
+
+
+def parse(arguments: Sequence[str]) -> tuple[Suite, list[str]]:
+    """Return the suite that the arguments select, and the arguments that are for pytest."""
+    campaigns = "".join(f"\n  {name:<14}{one.summary}" for name, one in CAMPAIGNS.items())
+    parser = argparse.ArgumentParser(
+        prog="scripts/test",
+        usage="%(prog)s [--all | --campaign NAME] [PATH ...] [pytest options]",
+        description=f"Run {QUICK.summary}, or the tests in the given paths.",
+        epilog=f"campaigns:{campaigns}",
+        formatter_class=argparse.RawDescriptionHelpFormatter,
+        allow_abbrev=False,
+    )
+    choice = parser.add_mutually_exclusive_group()
+    choice.add_argument("--all", action="store_true", help=f"run {ALL.summary}")
+    choice.add_argument("--campaign", choices=CAMPAIGNS, metavar="NAME", help="run a long search")
+    chosen, rest = parser.parse_known_args(arguments)
+    return CAMPAIGNS[chosen.campaign] if chosen.campaign else ALL if chosen.all else QUICK, rest
+
+
+def named_paths(arguments: Sequence[str]) -> list[Path]:
+    """Return the files and directories that pytest arguments select, without test names."""
+    takes_value = ("-k", "-m", "-p", "--ignore", "--deselect", "--basetemp", "--junitxml")
+    paths = [
+        Path(word.partition("::")[0])
+        for before, word in zip(["", *arguments], arguments, strict=False)
+        if before not in takes_value and not word.startswith("-")
+    ]
+    return [path for path in paths if path.suffix == ".py" or len(path.parts) > 1 or path.is_dir()]
+
+
+def pytest_arguments(suite: Suite, given: Sequence[str], cores: int) -> list[str]:
+    """Return pytest's arguments. The user's come last, so that they take precedence."""
+    paths = named_paths(given)
+    arguments = [*suite.options, *given, *(() if paths else suite.paths)]
+    if len(paths) == 1 and paths[0].suffix == ".py":  # a single process, in which --pdb works
+        return arguments
+    workers = min(cores + suite.extra_workers, WORKERS_MAX)
+    return [f"--numprocesses={workers}", *arguments]
+
+
+def run_pytest(arguments: Sequence[str], environment: dict[str, str]) -> int:
+    """Run pytest and return its exit code. A stop signal interrupts it, and makes the code 130."""
+    # In its own session it has no controlling terminal, just as in CI, and gets each Ctrl-C only once.
+    pid = os.posix_spawn(
+        sys.executable, [sys.executable, "-m", "pytest", *arguments], environment, setsid=True
+    )
+    deadline: float | None = None
+
+    def interrupt(*_: object) -> None:
+        nonlocal deadline
+        if deadline is None:
+            deadline = time.monotonic() + TEARDOWN_TIMEOUT_S
+            with contextlib.suppress(ProcessLookupError):
+                os.killpg(pid, signal.SIGINT)
+
+    for number in STOP_SIGNALS:
+        signal.signal(number, interrupt)
+    while deadline is None or time.monotonic() < deadline:
+        ended, status = os.waitpid(-1, os.WNOHANG)  # reaps orphans too, as init would
+        if ended == pid and deadline is None:
+            code = os.waitstatus_to_exitcode(status)
+            return code if code >= 0 else 128 - code
+        if ended == pid:
+            break
+        if not ended:
+            time.sleep(POLL_S)
+    return INTERRUPTED
+
+
+def kill_descendants() -> None:
+    """Kill every process that the tests left behind."""
+    deadline = time.monotonic() + KILL_TIMEOUT_S
+    while (processes := psutil.Process().children(recursive=True)) and time.monotonic() < deadline:
+        for process in processes:
+            with contextlib.suppress(psutil.NoSuchProcess):
+                process.kill()
+        psutil.wait_procs(processes, POLL_S)
+
+
+def remove_directory(directory: Path) -> None:
+    """Remove the run's directory, with the engines and mounts that tests left in it."""
+    for marker in (*directory.glob("*/cube-test-engine"), *directory.glob("*/*/cube-test-engine")):
+        stop = [sys.executable, f"{ROOT}/scripts/test-engine", "stop", str(marker.parent)]
+        subprocess.run(stop, check=False, start_new_session=True)
+    mounts = [Path(one.mountpoint) for one in psutil.disk_partitions(all=True)]
+    for mount in sorted((one for one in mounts if one.is_relative_to(directory)), reverse=True):
+        subprocess.run(["umount", "--lazy", mount], check=False, start_new_session=True)
+    shutil.rmtree(directory, ignore_errors=True)
+    if directory.exists():  # some tests make directories that their owner cannot write to
+        subprocess.run(["chmod", "-R", "u+rwX", directory], check=False, start_new_session=True)
+        shutil.rmtree(directory)
+
+
+def main() -> int:
+    suite, given = parse(sys.argv[1:])
+    restore_signals()
+    ctypes.CDLL(None).prctl(PR_SET_CHILD_SUBREAPER, 1, 0, 0, 0)
+    if os.geteuid() == 0:  # for ip, nft and dockerd
+        os.environ["PATH"] = f"{os.environ.get('PATH', os.defpath)}:/usr/sbin:/sbin"
+    if not named_paths(given):
+        print(f"Running {suite.summary} …", flush=True)
+    # Not in $TMPDIR: the paths of sockets below it are limited to 107 bytes.
+    directory = Path(tempfile.mkdtemp(prefix="cube-", dir="/tmp"))
+    try:
+        directory.chmod(0o755)  # some tasks run as other accounts
+        environment = {**suite.environment, **os.environ, "TMPDIR": str(directory)}
+        environment["PYTHONHASHSEED"] = "0"
+        options = [f"--basetemp={directory / 'p'}"]
+        if (
+            ROOT.stat().st_uid != os.geteuid()
+        ):  # under sudo: leave no cache that only root can write
+            options.append(f"--override-ini=cache_dir={directory / 'cache'}")
+            environment["HYPOTHESIS_STORAGE_DIRECTORY"] = str(directory / "hypothesis")
+        cores = len(os.sched_getaffinity(0))
+        return run_pytest([*options, *pytest_arguments(suite, given, cores)], environment)
+    finally:
+        kill_descendants()
+        remove_directory(directory)
+        if os.geteuid() == 0:
+            remove_stale_namespaces()
+
+
+if __name__ == "__main__":
+    sys.exit(main())

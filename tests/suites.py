@@ -1,0 +1,78 @@
+"""The suites that scripts/test runs, and the tests that are quarantined."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from dataclasses import dataclass, field
+from pathlib import Path
+
+TESTS = Path(__file__).parent
+
+
+@dataclass(frozen=True)
+class Suite:
+    """`extra_workers`: pytest processes in addition to one per core, for tests that mostly wait."""
+
+    summary: str
+    paths: tuple[str, ...]
+    extra_workers: int = 0
+    options: tuple[str, ...] = ()
+    environment: Mapping[str, str] = field(default_factory=dict)
+
+
+# Files start in the order of the paths, so the slow ones come first: workers then finish together.
+QUICK = Suite(
+    "the quick suite (about 3 minutes on two cores)",
+    (
+        "tests/e2e/test_walks.py::test_hello_runs_and_every_command_answers_at_every_node",
+        "tests/e2e/test_walks.py::test_the_leader_is_killed_and_nothing_healthy_is_touched",
+        "tests/e2e/test_service.py",
+        "tests/contract/test_docker_small_print.py",
+        "tests/contract/test_process_driver_contract.py",
+        "tests/contract/test_process_supervisor_start.py",
+        "tests/contract/test_fake_driver_contract.py",
+        "tests/contract/test_http_peers.py",
+        "tests/property",
+        "tests/tidy",
+        "tests/releases",
+        "tests/unit",
+    ),
+    extra_workers=1,
+    environment={"CUBE_TEST_EXAMPLES": "0.2"},
+)
+
+_SLOW_FIRST = (
+    "faults",
+    "e2e",
+    "security",
+    "raft",
+    "network",
+    "dashboard",
+    "simulation",
+    "contract",
+)
+_OTHERS = sorted({path.relative_to(TESTS).parts[0] for path in TESTS.rglob("test_*.py")})
+ALL = Suite(
+    "every test that this machine can run (about 20 minutes on two cores)",
+    tuple(f"tests/{name}" for name in dict.fromkeys([*_SLOW_FIRST, *_OTHERS])),
+    extra_workers=4,
+    environment={"CUBE_TEST_EXAMPLES": "0.2"},
+)
+
+CAMPAIGNS = {
+    "planted-bugs": Suite(
+        "a search for each bug planted in the simulator, with up to 20 seeds",
+        ("tests/simulation",),
+        options=("-m", "campaign", "--dist=load"),
+    ),
+    "properties": Suite(
+        "the property tests with new seeds and 25 times as many examples",
+        ("tests/property", "tests/unit", "tests/faults/test_lincheck.py"),
+        options=("--timeout=3600",),
+        environment={"CUBE_TEST_EXAMPLES": "5", "CUBE_TEST_SEEDS": "random"},
+    ),
+}
+
+# Node id → why the test is flaky. These tests still run and are reported, but do not fail the run.
+QUARANTINED: dict[str, str] = {}
+QUARANTINED_MAX = 5

@@ -1,0 +1,143 @@
+"""scripts/test: the tests it selects, its verdict, and its clean-up."""
+
+from __future__ import annotations
+
+import os
+import signal
+import subprocess
+import sys
+from pathlib import Path
+
+import psutil
+import pytest
+
+from tests.e2e.harness import ROOT, WAIT_S, wait_for
+from tests.environment import isolated
+from tests.ports import SERVER_PORTS, worker_share
+from tests.runner import parse, pytest_arguments
+from tests.suites import ALL, CAMPAIGNS, QUARANTINED, QUARANTINED_MAX, QUICK
+
+LEAVES_A_DAEMON = """
+import os, subprocess, tempfile, time
+from pathlib import Path
+
+def test_daemon():
+    command = "setsid sleep 1000 >/dev/null 2>&1 & echo $!"
+    pid = subprocess.check_output(["sh", "-c", command], env={}, text=True).strip()
+    Path(__file__).with_name("new").write_text(f"{pid} {tempfile.mkdtemp()}")
+    os.rename(Path(__file__).with_name("new"), Path(__file__).with_name("left"))
+    time.sleep(1000)
+"""
+FAILS_ONLY_ONCE = """
+from pathlib import Path
+
+def test_flaky():
+    with Path(__file__).with_name("runs").open("a") as runs:
+        assert runs.tell() > 0 or not runs.write("x")
+"""
+
+
+def start(
+    directory: Path, source: str, *options: str, launcher: tuple[str, ...] = ()
+) -> subprocess.Popen[str]:
+    """Start the runner on a test file with this source, under the project's conftest.py."""
+    path = directory / "test_sample.py"
+    path.write_text(source)
+    project = ["-c", "pyproject.toml", "-p", "tests.conftest", "-p", "no:cacheprovider"]
+    return subprocess.Popen(
+        [*launcher, sys.executable, "-m", "tests.runner", *project, *options, str(path)],
+        cwd=ROOT,
+        env={name: value for name, value in os.environ.items() if not name.startswith("PYTEST_")},
+        stdout=subprocess.PIPE,
+        stderr=subprocess.STDOUT,
+        text=True,
+    )
+
+
+def finish(runner: subprocess.Popen[str]) -> tuple[int, list[str]]:
+    output, _ = runner.communicate(timeout=2 * WAIT_S)
+    return runner.returncode, output.splitlines()
+
+
+def test_failed_test_fails_the_run_without_a_retry(tmp_path: Path) -> None:
+    code, lines = finish(start(tmp_path, FAILS_ONLY_ONCE))
+    assert code == 1
+    assert lines[-1].startswith("1 failed in ")
+
+
+@pytest.mark.parametrize(
+    ("options", "code", "summary"),
+    [((), 0, "1 passed, 1 skipped in "), (("--no-skips",), 1, "1 failed, 1 passed in ")],
+)
+def test_skip_is_counted_or_forbidden(
+    tmp_path: Path, options: tuple[str, ...], code: int, summary: str
+) -> None:
+    source = "import pytest\ndef test_a(): pass\ndef test_b(): pytest.skip('needs a unicorn')\n"
+    found, lines = finish(start(tmp_path, source, *options))
+    assert (found, lines[-1][: len(summary)]) == (code, summary)
+    assert any("needs a unicorn" in line for line in lines)
+
+
+@pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGTERM], ids=lambda one: one.name)
+def test_interrupted_run_leaves_no_process_or_file(tmp_path: Path, number: signal.Signals) -> None:
+    runner = start(tmp_path, LEAVES_A_DAEMON, launcher=("env", "--ignore-signal=INT,QUIT"))
+    try:
+        wait_for("the sample test has started its daemon", (tmp_path / "left").exists)
+    finally:
+        runner.send_signal(number)
+        code, lines = finish(runner)
+    pid, directory = (tmp_path / "left").read_text().split()
+    assert code == 130, lines
+    assert not psutil.pid_exists(int(pid))
+    assert not Path(directory).parent.exists()
+
+
+def test_variables_of_the_developer_do_not_reach_tests() -> None:
+    names = (
+        "PYTHONUNBUFFERED",
+        "CI",
+        "CUBE_ADDR",
+        "COMPOSE_PROJECT_NAME",
+        "NO_COLOR",
+        "http_proxy",
+    )
+    assert isolated(dict.fromkeys(names, "1")) == isolated({})
+    assert not set(names) & set(os.environ)
+
+
+@pytest.mark.parametrize(
+    ("given", "expected"),
+    [
+        ("", ["--numprocesses=3", *QUICK.paths]),
+        ("-x -k cube", ["--numprocesses=3", "-x", "-k", "cube", *QUICK.paths]),
+        ("--all", ["--numprocesses=6", *ALL.paths]),
+        ("tests/unit -x", ["--numprocesses=3", "tests/unit", "-x"]),
+        ("tests/unit/test_a.py::test_b[c/d]", ["tests/unit/test_a.py::test_b[c/d]"]),
+    ],
+)
+def test_arguments_select_tests_and_workers(given: str, expected: list[str]) -> None:
+    assert pytest_arguments(*parse(given.split()), cores=2) == expected
+
+
+def test_suites_name_existing_paths_and_all_omits_none() -> None:
+    for suite in (QUICK, ALL, *CAMPAIGNS.values()):
+        assert [path for path in suite.paths if not (ROOT / path.partition("::")[0]).exists()] == []
+    for path in (ROOT / "tests").rglob("test_*.py"):
+        assert any(path.is_relative_to(ROOT / one) for one in ALL.paths), path
+
+
+def test_quarantine_is_small_and_gives_reasons() -> None:
+    assert len(QUARANTINED) <= QUARANTINED_MAX
+    for test, reason in QUARANTINED.items():
+        file, *_, name = test.partition("[")[0].split("::")
+        assert f"def {name}(" in (ROOT / file).read_text()
+        assert reason
+
+
+def test_workers_have_separate_ports(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("PYTEST_XDIST_WORKER_COUNT", "3")
+    ports: list[int] = []
+    for worker in ("gw0", "gw1", "gw2"):
+        monkeypatch.setenv("PYTEST_XDIST_WORKER", worker)
+        ports += worker_share(SERVER_PORTS)
+    assert len(set(ports)) == len(ports) > 0.99 * len(SERVER_PORTS)
