@@ -1,6 +1,7 @@
 # Sourced by the other scripts: afterwards $ROOT is the checkout, $BIN its virtual environment's
 # programs, with Cube and (install EXTRA) its extras installed from pyproject.toml.
 set -euo pipefail
+export PATH # under `env -i` bash has a default, but Python needs it too, to find itself
 ROOT=$(cd "$(dirname "${BASH_SOURCE[0]}")/.." && pwd)
 VENV=${CUBE_VENV:-$ROOT/.venv}
 BIN=$VENV/bin
@@ -49,17 +50,19 @@ is_made() {
 install() {
   local extra=${1:-} want=$ROOT target stamp
   if ! is_made; then
-    local python
+    local python scratch
     python=$(find_python)
     if [ -n "$(ls -A "$VENV" 2>/dev/null)" ] && [ ! -f "$VENV/pyvenv.cfg" ] && [ -n "${CUBE_VENV:-}" ]; then
       lack "$VENV has files, and is not a virtual environment" "set CUBE_VENV to a new directory"
     fi
     echo "Making a virtual environment in $VENV …" >&2
-    trap 'rm -rf "$VENV"; exit 130' INT TERM HUP
-    "$python" -m venv --clear "$VENV" >/dev/null 2>&1 || {
-      rm -rf "$VENV"
+    scratch=$(mktemp -d)
+    trap 'rm -rf "$VENV" "$scratch"; exit 130' INT TERM HUP
+    TMPDIR=$scratch "$python" -m venv --clear "$VENV" >&2 || {
+      rm -rf "$VENV" "$scratch"
       lack "python3 cannot make virtual environments" "sudo apt-get install -y python3-venv"
     }
+    rm -rf "$scratch"
   fi
   stamp=$VENV/.installed-${extra:-base}
   target=$(cat "$ROOT/pyproject.toml" "$ROOT/scripts/constraints.txt" | sha256sum)

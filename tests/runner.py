@@ -17,17 +17,19 @@ import sys
 import tempfile
 import time
 from collections.abc import Sequence
+from itertools import pairwise
 from pathlib import Path
 
 import psutil
 
 from tests.environment import restore_signals
 from tests.faults.networks import remove_stale_namespaces
-from tests.suites import ALL, CAMPAIGNS, QUICK, Suite
+from tests.suites import ALL, CAMPAIGNS, QUICK, TESTS, Suite
 
 ROOT = Path(__file__).resolve().parents[1]
 PR_SET_CHILD_SUBREAPER = 36
-STOP_SIGNALS = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP)
+STOP_SIGNALS = (signal.SIGINT, signal.SIGTERM, signal.SIGQUIT, signal.SIGHUP)
+EXCLUDING = ("--ignore", "--ignore-glob", "--deselect", "-k", "-m")  # their value selects no path
 INTERRUPTED = 130
 WORKERS_MAX = 8  # each worker collects all tests, and may start a Docker Engine
 TEARDOWN_TIMEOUT_S = 20  # for fixtures after Ctrl-C
@@ -42,7 +44,8 @@ def parse(arguments: Sequence[str]) -> tuple[Suite, list[str]]:
         prog="scripts/test",
         usage="%(prog)s [--all | --campaign NAME] [PATH ...] [pytest options]",
         description=f"Run {QUICK.summary}, or the tests in the given paths.",
-        epilog=f"campaigns:{campaigns}",
+        epilog=f"campaigns:{campaigns}\n\nscripts/test --other-pythons runs unit and property tests with "
+        "each other Python.",
         formatter_class=argparse.RawDescriptionHelpFormatter,
         allow_abbrev=False,
     )
@@ -55,13 +58,12 @@ def parse(arguments: Sequence[str]) -> tuple[Suite, list[str]]:
 
 def named_paths(arguments: Sequence[str]) -> list[Path]:
     """Return the files and directories that pytest arguments select, without test names."""
-    takes_value = ("-k", "-m", "-p", "--ignore", "--deselect", "--basetemp", "--junitxml")
-    paths = [
-        Path(word.partition("::")[0])
-        for before, word in zip(["", *arguments], arguments, strict=False)
-        if before not in takes_value and not word.startswith("-")
-    ]
-    return [path for path in paths if path.suffix == ".py" or len(path.parts) > 1 or path.is_dir()]
+    words = (Path(word.partition("::")[0]) for word in arguments if not word.startswith("-"))
+    paths = [path for path in words if path.suffix == ".py" or path.resolve().is_relative_to(TESTS)]
+    excluded = {
+        Path(word.partition("::")[0]) for before, word in pairwise(arguments) if before in EXCLUDING
+    }
+    return [path for path in paths if path not in excluded]
 
 
 def pytest_arguments(suite: Suite, given: Sequence[str], cores: int) -> list[str]:
@@ -89,8 +91,15 @@ def run_pytest(arguments: Sequence[str], environment: dict[str, str]) -> int:
             with contextlib.suppress(ProcessLookupError):
                 os.killpg(pid, signal.SIGINT)
 
+    def suspend(*_: object) -> None:
+        os.killpg(pid, signal.SIGSTOP)
+        os.kill(os.getpid(), signal.SIGSTOP)
+        os.killpg(pid, signal.SIGCONT)
+
     for number in STOP_SIGNALS:
-        signal.signal(number, interrupt)
+        if signal.getsignal(number) is not signal.SIG_IGN:
+            signal.signal(number, interrupt)
+    signal.signal(signal.SIGTSTP, suspend)
     while deadline is None or time.monotonic() < deadline:
         ended, status = os.waitpid(-1, os.WNOHANG)  # reaps orphans too, as init would
         if ended == pid and deadline is None:
@@ -129,7 +138,10 @@ def remove_directory(directory: Path) -> None:
 
 def main() -> int:
     suite, given = parse(sys.argv[1:])
+    is_nohup = signal.getsignal(signal.SIGHUP) is signal.SIG_IGN
     restore_signals()
+    if is_nohup:
+        signal.signal(signal.SIGHUP, signal.SIG_IGN)  # tests/conftest.py resets it for the tests
     ctypes.CDLL(None).prctl(PR_SET_CHILD_SUBREAPER, 1, 0, 0, 0)
     if os.geteuid() == 0:  # for ip, nft and dockerd
         os.environ["PATH"] = f"{os.environ.get('PATH', os.defpath)}:/usr/sbin:/sbin"
@@ -148,12 +160,16 @@ def main() -> int:
             options.append(f"--override-ini=cache_dir={directory / 'cache'}")
             environment["HYPOTHESIS_STORAGE_DIRECTORY"] = str(directory / "hypothesis")
         cores = len(os.sched_getaffinity(0))
-        return run_pytest([*options, *pytest_arguments(suite, given, cores)], environment)
+        code = run_pytest([*options, *pytest_arguments(suite, given, cores)], environment)
     finally:
         kill_descendants()
         remove_directory(directory)
         if os.geteuid() == 0:
             remove_stale_namespaces()
+    if code == INTERRUPTED:
+        with contextlib.suppress(OSError):  # the terminal may be gone
+            os.write(2, b"interrupted: the remaining tests did not run\n")
+    return code
 
 
 if __name__ == "__main__":

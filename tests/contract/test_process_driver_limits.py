@@ -6,6 +6,7 @@ import contextlib
 import json
 import os
 import resource
+import shlex
 import signal
 import subprocess
 import sys
@@ -66,7 +67,7 @@ async def test_killed_children_of_a_task_that_goes_on_are_counted_and_told(tmp_p
             "cgroup_controllers", ""
         ):
             pytest.skip("no limits of memory here")
-        eat = f"{sys.executable} -c 'b = bytearray(200 << 20)'"
+        eat = f"{shlex.quote(sys.executable)} -c 'b = bytearray(200 << 20)'"
         launch = rig.shell(rig.launch(new_task_id()), f"{eat}; {eat}; echo ready; sleep 1000")
         await rig.driver.start(changed(launch, memory_limit_bytes=32 * MIB))
         await wait_for_output(rig, launch.task_id, "ready\n")

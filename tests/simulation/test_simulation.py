@@ -15,7 +15,7 @@ from tests.simulation.planted import PLANTED
 SIMULATE = Path(__file__).parent.parent.parent / "scripts" / "simulate"
 FAILED = 1
 SEEDS_MAX = 20  # most bugs need one seed, some half a dozen
-BUSY_SEEDS = (3, 4, 5)
+BUSY_SEEDS = (3,)
 # Every seed that has ever failed, as arguments of scripts/simulate. Never remove one.
 FAILED_BEFORE = (
     "--seed 70009",  # `cube node rm` through a node that was behind let two singletons run

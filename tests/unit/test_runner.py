@@ -78,7 +78,7 @@ def test_skip_is_counted_or_forbidden(
     assert any("needs a unicorn" in line for line in lines)
 
 
-@pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGTERM], ids=lambda one: one.name)
+@pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGQUIT], ids=lambda one: one.name)
 def test_interrupted_run_leaves_no_process_or_file(tmp_path: Path, number: signal.Signals) -> None:
     runner = start(tmp_path, LEAVES_A_DAEMON, launcher=("env", "--ignore-signal=INT,QUIT"))
     try:
@@ -110,6 +110,8 @@ def test_variables_of_the_developer_do_not_reach_tests() -> None:
     [
         ("", ["--numprocesses=3", *QUICK.paths]),
         ("-x -k cube", ["--numprocesses=3", "-x", "-k", "cube", *QUICK.paths]),
+        ("--log-file /tmp/log", ["--numprocesses=3", "--log-file", "/tmp/log", *QUICK.paths]),
+        ("--ignore tests/unit", ["--numprocesses=3", "--ignore", "tests/unit", *QUICK.paths]),
         ("--all", ["--numprocesses=6", *ALL.paths]),
         ("tests/unit -x", ["--numprocesses=3", "tests/unit", "-x"]),
         ("tests/unit/test_a.py::test_b[c/d]", ["tests/unit/test_a.py::test_b[c/d]"]),

@@ -294,9 +294,10 @@ def test_what_is_no_agent_is_called_so(capsys: pytest.CaptureFixture[str]) -> No
 
 
 def shell(script: str, **environment: str) -> subprocess.CompletedProcess[str]:
+    script = f'cube() {{ "$PYTHON" -m cube "$@"; }}; {script}'
     return subprocess.run(
         ["bash", "-c", script], timeout=60, check=False, cwd=ROOT, text=True, capture_output=True,
-        env={**os.environ, "CUBE": f"{sys.executable} -m cube", **environment},
+        env={**os.environ, "PYTHON": sys.executable, **environment},
     )  # fmt: skip
 
 
@@ -309,21 +310,21 @@ def test_help_without_a_command_is_help() -> None:
 
 def test_a_terminal_without_utf8_gets_question_marks() -> None:
     done = shell(
-        "printf 'name = \"x–y\"' | $CUBE run -",
+        "printf 'name = \"x–y\"' | cube run -",
         LC_ALL="C", PYTHONUTF8="0", PYTHONCOERCECLOCALE="0", PYTHONIOENCODING="",
     )  # fmt: skip
     assert "Traceback" not in done.stderr
 
 
 def test_a_pipe_that_is_closed_early_is_no_failure() -> None:
-    done = shell("$CUBE job init | true; echo ${PIPESTATUS[0]}")
+    done = shell("cube job init | true; echo ${PIPESTATUS[0]}")
     assert done.stdout.strip() == "0"
     assert done.stderr == ""
 
 
 @pytest.mark.skipif(not Path("/dev/full").exists(), reason="needs /dev/full")
 def test_a_full_disk_is_told() -> None:
-    done = shell("$CUBE job init > /dev/full")
+    done = shell("cube job init > /dev/full")
     assert done.returncode == 1
     assert done.stderr == "error: cannot write the output: No space left on device\n"
 
@@ -333,13 +334,13 @@ def test_a_full_disk_is_told() -> None:
     [("no-such-command", 2), ("job validate /nonexistent", 4), ("--addr 127.0.0.1:1 ps", 7)],
 )
 def test_exit_code_is_kept_when_stderr_cannot_be_written(command: str, code: int) -> None:
-    assert shell(f"$CUBE {command} 2> /dev/full").returncode == code
+    assert shell(f"cube {command} 2> /dev/full").returncode == code
 
 
 @pytest.mark.parametrize("closed", ["<&-", ">&-", "2>&-"])
 def test_closed_streams_are_borne(closed: str) -> None:
-    done = shell(f"$CUBE job validate - {closed} < /dev/null" if closed != "<&-" else
-                 f"$CUBE job validate - {closed}")  # fmt: skip
+    done = shell(f"cube job validate - {closed} < /dev/null" if closed != "<&-" else
+                 f"cube job validate - {closed}")  # fmt: skip
     assert done.returncode == 2
     assert "Traceback" not in done.stderr
 
