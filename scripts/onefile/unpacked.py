@@ -9,10 +9,12 @@ from __future__ import annotations
 import contextlib
 import ctypes
 import os
+import re
 import shutil
 import sys
 
 NEW = ".new-"  # then the version, a dot, and the id of the process that unpacks or deletes it
+VERSION = r"[0-9][0-9A-Za-z.+_-]*-[0-9a-f]{12}"  # as building.assemble() names it
 
 
 def settle(base: str, name: str, new: str) -> None:
@@ -32,19 +34,19 @@ def settle(base: str, name: str, new: str) -> None:
 
 
 def tidy(base: str, name: str) -> None:
+    """Delete unused copies of Cube. BASE may hold anything else too, which is left alone."""
     base = os.path.realpath(base)  # as /proc names it
     used = set(_running(base))
     for other in os.listdir(base):
-        if other == name or other in used:
+        if other == name or other in used or os.path.islink(f"{base}/{other}"):
             continue
-        if other.startswith(NEW):
-            if os.path.exists(f"/proc/{other.rpartition('.')[2]}"):
-                continue
-            gone = other
-        else:  # renamed first: half a version must not look like one
-            gone = f"{NEW}{other}.{os.getpid()}"
-            os.rename(f"{base}/{other}", f"{base}/{gone}")
-        shutil.rmtree(f"{base}/{gone}", ignore_errors=True)
+        if unfinished := re.fullmatch(rf"{re.escape(NEW)}{VERSION}\.([0-9]+)", other):
+            if not os.path.exists(f"/proc/{unfinished[1]}"):
+                shutil.rmtree(f"{base}/{other}", ignore_errors=True)
+        elif re.fullmatch(VERSION, other) and os.path.isfile(f"{base}/{other}/bin/cube-python"):
+            gone = f"{base}/{NEW}{other}.{os.getpid()}"
+            os.rename(f"{base}/{other}", gone)  # first, so that half a copy does not look like one
+            shutil.rmtree(gone, ignore_errors=True)
 
 
 def _running(base: str) -> list[str]:

@@ -7,6 +7,7 @@ import ast
 import io
 import os
 import re
+import shlex
 import shutil
 import subprocess
 import sys
@@ -26,7 +27,7 @@ shift 3
 module=$1
 shift
 case $module in
-  unpacked) exec {sys.executable} {HERE / "unpacked.py"} "$@" ;;
+  unpacked) exec {shlex.join([sys.executable, str(HERE / "unpacked.py")])} "$@" ;;
   *) printf '%s|' "$0" "$(umask)" "$CUBE_PROGRAM" "$@" ;;
 esac
 """
@@ -166,23 +167,33 @@ def test_a_place_that_takes_no_programs_is_named(host: Host, options: str, reaso
     assert "error: cube cannot unpack itself" in done.stderr and reason in done.stderr
 
 
-def test_versions_that_no_process_runs_from_are_deleted(tmp_path: Path) -> None:
+def test_only_unused_copies_of_cube_are_deleted(tmp_path: Path) -> None:
     sleep = shutil.which("sleep")
     assert sleep is not None
-    for name in ("new", "used", "old"):
+    new, used, old, foreign, linked = (f"0.2.0-{digit * 12}" for digit in "12345")
+    for name in (new, used, old, "backup-of-cube"):
         (tmp_path / name / "bin").mkdir(parents=True)
-        shutil.copy(sleep, tmp_path / name / "bin")
-    (tmp_path / f"{unpacked.NEW}half.999999999").mkdir()
-    (tmp_path / f"{unpacked.NEW}going.{os.getpid()}").mkdir()
-    (link := tmp_path / f"{unpacked.NEW}link.{os.getpid()}").symlink_to(tmp_path)  # /opt may be one
-    kept = {"new", "used", f"{unpacked.NEW}going.{os.getpid()}", link.name}
-    with subprocess.Popen([tmp_path / "used" / "bin" / "sleep", "1000"]) as process:
-        unpacked.tidy(str(link), "new")
+        shutil.copy(sleep, tmp_path / name / "bin" / "sleep")
+        (tmp_path / name / "bin" / "cube-python").touch()
+    (tmp_path / f"{unpacked.NEW}{old}.999999999").mkdir()
+    for name in (
+        foreign,
+        "photos",
+        f"{unpacked.NEW}ideas.txt",
+        f"{unpacked.NEW}{new}.{os.getpid()}",
+    ):
+        (tmp_path / name).mkdir()
+    (tmp_path / "notes.txt").touch()
+    (tmp_path / linked).symlink_to("backup-of-cube")
+    (tmp_path / "link").symlink_to(tmp_path)  # /opt may be one
+    kept = set(os.listdir(tmp_path)) - {old, f"{unpacked.NEW}{old}.999999999"}
+    with subprocess.Popen([tmp_path / used / "bin" / "sleep", "1000"]) as process:
+        unpacked.tidy(str(tmp_path / "link"), new)
         found = set(os.listdir(tmp_path))
         process.kill()
     assert found == kept
-    unpacked.tidy(str(tmp_path), "new")
-    assert set(os.listdir(tmp_path)) == kept - {"used"}
+    unpacked.tidy(str(tmp_path), new)
+    assert set(os.listdir(tmp_path)) == kept - {used}
 
 
 def test_what_is_packed_is_what_the_tests_run_with() -> None:
