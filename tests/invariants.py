@@ -336,13 +336,14 @@ def _volumes(state: ClusterState) -> list[str]:
     found: list[str] = []
     for job_id, of_job in state.volumes.items():
         job = state.jobs.get(job_id)
-        if job is None or job.deleted or not of_job:
+        is_retired = all(volume.is_retired for volume in of_job.values())
+        if ((job is None or job.deleted) and not is_retired) or not of_job:
             found.append(f"job {job_id} is gone, or has none of its volumes")
         for key, volume in of_job.items():
             if (volume.job_id, volume.key) != (job_id, key):
                 found.append(f"volume {volume.name} is stored under {job_id} {key}")
-            if volume.node_id not in state.nodes:
-                found.append(f"volume {key} of {job_id} is on no node")
+            if volume.node_id not in state.nodes and not volume.lost_with:
+                found.append(f"volume {key} of {job_id} is on no node, and not marked as lost")
     for task in state.tasks.values():
         group = state.group_of(task)
         job = state.jobs.get(task.job_id)

@@ -20,7 +20,7 @@ from cube.adapters.docker_engine.engine import Client, Engine
 from cube.adapters.docker_engine.events import EventStream, say_if_died
 from cube.adapters.docker_engine.exec import Prepared, execute, kill_exec, left_over
 from cube.adapters.docker_engine.failures import engine_down
-from cube.adapters.docker_engine.file_mounts import with_files
+from cube.adapters.docker_engine.file_mounts import FileMounts
 from cube.adapters.docker_engine.files import open_files
 from cube.adapters.docker_engine.health import Standing, standing_of
 from cube.adapters.docker_engine.images import Images
@@ -116,6 +116,7 @@ class DockerDriver:
         self._news = asyncio.Event()
         self._listens = asyncio.Event()
         self._on_pulled: Callable[[ImagePulled], None] = lambda _: None
+        self._file_mounts = FileMounts(self._marks, self._files)
         self._making_mesh = asyncio.Lock()
         self._meshes_made = 0
 
@@ -245,26 +246,27 @@ class DockerDriver:
         return seen
 
     async def _start(self, launch: Launch) -> Observation:
-        facts = await self._engine.facts()
-        launch = mesh.with_resolver(launch)
-        launch = await asyncio.to_thread(with_files, launch, self._files, facts["userns"])
-        config = container_config(launch, self._marks, self._settings, facts["log_driver"])
-        start = partial(
-            containers.start,
-            marks=self._marks,
-            launch=launch,
-            config=config,
-            is_first=self._is_listed and launch.task_id not in self._attempts,
-        )
+        is_first = self._is_listed and launch.task_id not in self._attempts
         mended: set[str] = set()
         while True:
-            config["Image"] = await self._images.name_of(launch)
             try:
-                return await self._ends.judge(await self._engine.call(start))
+                return await self._try_start(launch, is_first=is_first)
             except DriverFailed as failure:
                 if failure.code in mended or not await self._mend(launch, failure.code):
                     raise
                 mended.add(failure.code)
+
+    async def _try_start(self, launch: Launch, *, is_first: bool) -> Observation:
+        facts, image = await self._engine.facts(), await self._images.name_of(launch)
+        launch = await self._file_mounts.provide(
+            self._engine, mesh.with_resolver(launch), image, facts["userns"]
+        )
+        config = container_config(launch, self._marks, self._settings, facts["log_driver"])
+        config["Image"] = image
+        start = partial(
+            containers.start, marks=self._marks, launch=launch, config=config, is_first=is_first
+        )
+        return await self._ends.judge(await self._engine.call(start))
 
     async def _mend(self, launch: Launch, code: str) -> bool:
         """What was there at prepare() time, and has been removed since, is there again."""

@@ -22,6 +22,7 @@ from cube.model.cluster import ClusterState
 from cube.model.commands import Body, CreateToken
 from cube.model.errors import BadPacket, TooOld
 from cube.model.ids import ClusterId, NodeId
+from cube.model.levels import KEPT_DATA
 from cube.model.places import OPERATOR_TOKEN_FILE
 from cube.model.rotation import RotationPhase
 from cube.model.savedstate import (
@@ -184,11 +185,9 @@ def _move_aside(disk: FileDisk, data_dir: Path, there: list[Path]) -> Path | Non
     record = disk.read(RECORD)
     is_a_node = record not in (None, UNFINISHED)
     disk.replace(RECORD, UNFINISHED)
-    old = [
-        path
-        for path in there
-        if path.name not in (TASKS_DIRECTORY, RECORD) and not path.name.startswith(ASIDE)
-    ]
+    # Without a record, a directory called `tasks` is the user's, and the agent would delete in it.
+    staying = (RECORD,) if record is None else (RECORD, TASKS_DIRECTORY)
+    old = [path for path in there if path.name not in staying and not path.name.startswith(ASIDE)]
     if not is_a_node and (not old or _is_only_keys(old)):
         return None
     aside = free_path(data_dir / f"{ASIDE}{now_text()}")
@@ -247,6 +246,9 @@ def _make_raft(
 ) -> None:
     fresh = data_dir / f"{RAFT}.restoring"
     shutil.rmtree(fresh, ignore_errors=True)
+    # The old nodes are about to be removed. At an older level their volumes would be forgotten, and
+    # databases would start empty.
+    state = msgspec.structs.replace(state, level=max(state.level, KEPT_DATA))
     order = make_order(state, None, state.term + TERM_LEAP, more)
     slices = list(snapshot.dump_slices(state))
     make_member(fresh, raft_address, state.index, state.term, slices, order)

@@ -19,10 +19,12 @@ from cube.adapters.service_manager import ServiceManager
 from cube.agent.agent import Agent
 from cube.agent.beating import beat
 from cube.agent.diagnosis import keep_recent_log
-from cube.agent.drivers import told_of_processes
+from cube.agent.drivers import TASKS_DIRECTORY, told_of_processes
 from cube.agent.ending import EXIT_FAILED, EXIT_TOO_OLD, EXIT_USAGE, Ended
 from cube.agent.garbage import collect_frozen, keep_collections_short
+from cube.agent.images import DIRECTORY as BLOBS_DIRECTORY
 from cube.agent.logs import complain, configure_logging
+from cube.agent.recovery import RAFT
 from cube.agent.reloading import adopted, changes
 from cube.agent.whereabouts import SystemHost, find_place, read_home
 from cube.config import Config, load
@@ -34,6 +36,7 @@ from cube.model.places import OPERATOR_TOKEN_FILE, default_data_dir
 from cube.model.rootless import WITHOUT_ROOT
 from cube.model.trust import format_join_token
 from cube.services.cluster_view import ClusterView
+from cube.services.joining.record import RECORD
 from cube.services.planned_restart import announce_restart
 from cube.services.switch_interval import use_short_switch_interval
 
@@ -58,6 +61,13 @@ def run(config_file: str | None, flags: Mapping[str, object]) -> int:
     except BadConfig as error:  # not final: a host that boots may get its address later
         _ = _tell(error)
         return EXIT_FAILED
+    if foreign := _foreign_directories(Path(config.node.data_dir)):
+        complain(
+            f"{config.node.data_dir} is not a node's data directory, but contains {', '.join(foreign)}",
+            "the agent uses these names itself, and deletes files in them",
+            "an empty or new directory for --data-dir",
+        )
+        return EXIT_USAGE
     taken = _taken_ports(config)
     for where, flag, why in taken:
         complain(
@@ -109,6 +119,17 @@ def _tell(error: BaseException) -> int:
         case _:
             complain(str(error))
             return EXIT_TOO_OLD if isinstance(error, TooOld) else EXIT_FAILED
+
+
+def _foreign_directories(data_dir: Path) -> list[str]:
+    """Return the directories that the agent would take over, although no agent created them."""
+    if os.path.lexists(data_dir / RECORD):
+        return []
+    return [
+        f"{name}/"
+        for name in (TASKS_DIRECTORY, RAFT, BLOBS_DIRECTORY)
+        if any(files for _, _, files in os.walk(data_dir / name))
+    ]
 
 
 def _taken_ports(config: Config) -> list[tuple[str, str, str]]:

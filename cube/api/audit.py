@@ -48,6 +48,7 @@ ACTIONS: Mapping[tuple[str, str], str] = {
     ("PUT", "/v1/nodes/{node}/eligibility"): "cordon node",
     ("PUT", "/v1/nodes/{node}/labels"): "label node",
     ("DELETE", "/v1/nodes/{node}/volumes/{name}"): "remove volume",
+    ("POST", "/v1/volumes/recover"): "recover volume",
     ("POST", "/v1/nodes/{node}/gc"): "clean up node",
     ("POST", "/v1/tokens"): "create token",
     ("DELETE", "/v1/tokens/{name}"): "remove token",

@@ -169,6 +169,8 @@ def problem_of(error: CubeError | web.HTTPException) -> Problem:
             return Problem("too_many_streams", error.message, headers={"Retry-After": "5"})
         case DriverFailed(code="not_running"):  # any more: the state does not show it yet
             return Problem("refused", error.message)
+        case DriverFailed(code="no_such_file"):
+            return Problem("not_found", error.message)
         case DriverFailed():
             return Problem("driver_failed", error.message)
         case BadConfig():

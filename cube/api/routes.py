@@ -194,7 +194,11 @@ _NODES = (
     _route("DELETE", "/v1/nodes/{node}/volumes/{name}", _OPERATOR, _WRITE, volumes.remove_volume),
     _route("GET", "/v1/nodes/{node}/gc", _VIEWER, _READ, node_gc.plan_gc),
     _route("POST", "/v1/nodes/{node}/gc", _OPERATOR, _WRITE, node_gc.run_gc),
-    _route("GET", "/v1/volumes", _VIEWER, _PAGE, volumes.list_volumes),
+    _route("GET", "/v1/volumes", _VIEWER, _PAGE, volumes.list_volumes, "retired"),
+    _route(
+        "POST", "/v1/volumes/recover", _OPERATOR, _WRITE, volumes.recover_volume,
+        body=volumes.RecoverBody,
+    ),
 )  # fmt: skip
 
 _TRUST = (
@@ -245,6 +249,10 @@ def _stored_routes(kind: StoredKind) -> tuple[Route, ...]:
 
 _STORED = (
     *_stored_routes(StoredKind.SECRET),
+    _route(  # not for viewers, who could guess values with it
+        "POST", "/v1/secrets/{name}/compare", _DEPLOYER, _READ, secrets_and_configs.compare_secret,
+        body=secrets_and_configs.BODY,
+    ),
     *_stored_routes(StoredKind.CONFIG),
     _route(
         "GET", "/v1/configs/{name}/value", _VIEWER, _READ, secrets_and_configs.show_config_value, "version",

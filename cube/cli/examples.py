@@ -290,6 +290,10 @@ EXAMPLES: dict[str, str] = {
     "context rm": "cube context rm lab",
     "volume": "cube volume ls",
     "volume ls": "cube volume ls",
+    "volume recover": """
+        cube volume recover blog_blog-db --node n2  # the data is there now
+        cube volume recover blog_blog-db --empty  # start without it
+    """,
     "volume rm": """
         cube volume rm blog_blog-db
         cube volume rm blog_blog-db --node n2  # where several nodes have one

@@ -13,6 +13,7 @@ from cube.model.views.jobs import DeploymentView, JobView
 from cube.model.views.tasks import TaskView
 
 ENDED = ("completed", "failed", "rejected", "lost")
+_MAKING_PROGRESS = (ExplanationKind.FAILING, ExplanationKind.WAITING)
 
 
 def serves(task: TaskView) -> bool:
@@ -50,9 +51,11 @@ def from_cluster(images: Sequence[str]) -> str:
 
 
 def has_no_place(task: TaskView) -> bool:
-    """It stands for a slot that no node takes, or that waits for something. The reason of such a slot is
-    the kind of its explanation."""
-    return task.node_id is None and task.reason != ExplanationKind.FAILING
+    """Check whether the task stands for a slot that no node can take, and not one that waits its turn.
+
+    The reason of a slot without a task is the kind of its explanation.
+    """
+    return task.node_id is None and task.reason not in _MAKING_PROGRESS
 
 
 def is_done(job: JobView, tasks: Sequence[TaskView]) -> bool:

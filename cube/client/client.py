@@ -42,9 +42,9 @@ from cube.model.views.jobs import DeploymentView, JobChanged, JobVersionView, Jo
 from cube.model.views.node_gc import GcDoneView, GcPlanView
 from cube.model.views.nodes import NodeChanged, NodeStatsView, NodeView
 from cube.model.views.services import ServiceView
-from cube.model.views.stored import StoredChanged, StoredRemoved, StoredView
+from cube.model.views.stored import SecretCompared, StoredChanged, StoredRemoved, StoredView
 from cube.model.views.tasks import TaskChanged, TaskSignalled, TaskView
-from cube.model.views.volumes import NodeVolumes, VolumeRemoved, VolumeView
+from cube.model.views.volumes import NodeVolumes, VolumeRecovered, VolumeRemoved, VolumeView
 from cube.model.views.why import WhyView
 
 if TYPE_CHECKING:
@@ -139,6 +139,10 @@ class Client(BaseClient):
         headers = {"Content-Type": "application/octet-stream", **_precondition(version)}
         path, query = self.stored_path(kind, name), given(**{"except": except_job})
         return self._write("PUT", path, StoredChanged, value, headers, query)
+
+    def compare_secret(self, name: str, value: bytes) -> SecretCompared:
+        path = f"{self.stored_path('secret', name)}/compare"
+        return self._plan(path, SecretCompared, value, "application/octet-stream")
 
     def remove_stored(self, kind: str, name: str) -> StoredRemoved:
         return self._write("DELETE", self.stored_path(kind, name), StoredRemoved)
@@ -336,9 +340,9 @@ class Client(BaseClient):
         """By id, unique prefix or name."""
         return self._get(_node(node), NodeView)
 
-    def volumes(self) -> list[VolumeView]:
-        """Of every slot."""
-        return self._all("/v1/volumes", Page[VolumeView])
+    def volumes(self, *, retired: bool = False) -> list[VolumeView]:
+        """Return the volumes of every slot, or with `retired` those that jobs had earlier."""
+        return self._all("/v1/volumes", Page[VolumeView], retired="1" if retired else "")
 
     def node_volumes(self, node: str) -> NodeVolumes:
         """What is on the node's disk."""
@@ -347,6 +351,11 @@ class Client(BaseClient):
     def remove_volume(self, node: str, name: str) -> VolumeRemoved:
         path = f"/volumes/{quote(name, safe='')}"
         return self._write("DELETE", _node(node, path), VolumeRemoved)
+
+    def recover_volume(self, name: str, node: str, lost_with: str = "") -> VolumeRecovered:
+        """Record that `node` has the data of a lost volume. Without a node, the volume starts empty."""
+        body = {"name": name, "node": node, "empty": not node, "lost_with": lost_with}
+        return self._write_json("POST", "/v1/volumes/recover", VolumeRecovered, body)
 
     def images(self) -> list[ImageView]:
         """That the cluster has itself: by repository, the newest first."""

@@ -21,6 +21,7 @@ FILE_BYTES_MAX = 64 << 10
 CONTEXTS_MAX = 100  # shown; each is a directory that a person has made
 ADDRESSES_MAX = 16  # of a cluster: enough that one of them lives
 ANSWERED_MAX = 32  # lists of addresses whose last answerer is remembered
+PREVIOUS = "~previous"  # no name of a context ends like this
 NAME = re.compile(r"[A-Za-z0-9]([A-Za-z0-9._-]{0,61}[A-Za-z0-9])?")
 
 
@@ -43,14 +44,21 @@ class Contexts:
         self.directory = Path(base) / "cube"
 
     def _of(self, name: str) -> Path:
-        return self.directory / "contexts" / name
+        """Return the context's directory, or its previous one if save() was interrupted."""
+        directory, previous = self._directories(name)
+        return previous if previous.exists() and not directory.exists() else directory
+
+    def _directories(self, name: str) -> tuple[Path, Path]:
+        return self.directory / "contexts" / name, self.directory / "contexts" / (name + PREVIOUS)
 
     def _file(self, name: str) -> Path:
         return self._of(name) / "context.json" if name else self.directory / "here.json"
 
     def names(self) -> list[str]:
         try:
-            found = sorted(path.name for path in (self.directory / "contexts").iterdir())
+            found = sorted(
+                {name.removesuffix(PREVIOUS) for name in os.listdir(self.directory / "contexts")}
+            )
         except OSError:
             return []
         return [name for name in found if NAME.fullmatch(name) and self.get(name)][:CONTEXTS_MAX]
@@ -87,17 +95,21 @@ class Contexts:
             return None
 
     def save(self, context: Context, ca_pem: str, token: str) -> None:
-        """Whole, or as it was before."""
+        """Store a context. After an error or a crash, either the old or the new one is complete."""
+        directory, previous = self._directories(context.name)
         fresh = self._of(f"{context.name}.{os.getpid()}~")  # no name of a context
         shutil.rmtree(fresh, ignore_errors=True)
         self._make(fresh)
         try:
-            _write(fresh / "context.json", msgspec.json.encode(context))
+            _write(fresh / "context.json", msgspec.json.encode(context), is_durable=True)
             for name, text in (("ca.crt", ca_pem), ("token", token)):
                 if text:
-                    _write(fresh / name, text.strip().encode() + b"\n")
-            shutil.rmtree(self._of(context.name), ignore_errors=True)
-            os.rename(fresh, self._of(context.name))
+                    _write(fresh / name, text.strip().encode() + b"\n", is_durable=True)
+            if directory.exists():  # rename() cannot replace a directory that has files
+                shutil.rmtree(previous, ignore_errors=True)
+                os.rename(directory, previous)
+            os.rename(fresh, directory)
+            shutil.rmtree(previous, ignore_errors=True)
         finally:
             shutil.rmtree(fresh, ignore_errors=True)
 
@@ -114,7 +126,9 @@ class Contexts:
         _write(self.directory / "current", f"{name}\n".encode())
 
     def remove(self, name: str) -> None:
-        shutil.rmtree(self._of(name))
+        for directory in reversed(self._directories(name)):
+            if directory.exists():
+                shutil.rmtree(directory)
         if self.current() == name:
             self.use("")
 
@@ -163,13 +177,16 @@ def _read(path: Path) -> bytes:
         return file.read(FILE_BYTES_MAX)
 
 
-def _write(path: Path, data: bytes) -> None:
+def _write(path: Path, data: bytes, *, is_durable: bool = False) -> None:
     """For its owner only, whole or not at all."""
     fresh = path.with_name(f"{path.name}.{os.getpid()}~")
     fd = os.open(fresh, os.O_WRONLY | os.O_CREAT | os.O_TRUNC | os.O_CLOEXEC, 0o600)
     try:
         with open(fd, "wb") as file:
             file.write(data)
+            if is_durable:
+                file.flush()
+                os.fsync(fd)
         os.replace(fresh, path)
     except BaseException:
         fresh.unlink(missing_ok=True)

@@ -22,6 +22,7 @@ from cube.model.rotation import RotationPhase
 from cube.model.spec import JobSpec, PlacementPolicy
 from cube.model.stored import StoredKind
 from cube.model.trust import GossipKey, TokenRecord, TokenRole
+from cube.model.volumes import RelocateVolume
 
 PLACEMENTS_MAX = 10_000  # in one plan; the scheduler's have 3,000 at most
 REPORTS_MAX = 1_000  # in one ReportTasks
@@ -535,6 +536,7 @@ Body = (
     | SetDrain
     | SetLabels
     | RemoveNode
+    | RelocateVolume
     | SubmitJob
     | ScaleJob
     | RestartJob

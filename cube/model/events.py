@@ -41,7 +41,8 @@ class JobEvent(msgspec.Struct, frozen=True, tag="job", tag_field="topic"):
     job_id: JobId
     job: str
     # submitted | scaled | restarted | rolled_back | secret_changed | config_changed | stopped |
-    # started | deleted | removed; of cron jobs: run_skipped; of their runs: run_started |
+    # started | deleted | removed | volume_recovered | volume_emptied;
+    # of cron jobs: run_skipped; of their runs: run_started |
     # run_stopping | run_stopped | run_completed | run_failed | run_removed
     kind: str
     version: int

@@ -55,7 +55,8 @@ class LaunchValue(msgspec.Struct, frozen=True):
 class LaunchFile(msgspec.Struct, frozen=True, kw_only=True):
     """A secret or config as a file of the task, in memory and never on a disk, read-only. `target`: a
     path in the container; with a process a name in the directory of its kind. Of `uid` and `gid`, None
-    is whoever the task runs as. `data` is empty until the launch is about to be made real."""
+    is whoever the task runs as. `data` is empty until the launch is about to be made real. With `copy_to`
+    the file is written into a volume instead (cube.model.copies)."""
 
     value: LaunchValue
     target: str
@@ -63,6 +64,7 @@ class LaunchFile(msgspec.Struct, frozen=True, kw_only=True):
     uid: int | None = None
     gid: int | None = None
     data: bytes = b""
+    copy_to: str = ""
 
     def __repr__(self) -> str:
         return f"LaunchFile({self.value.ref}, {self.target})"

@@ -22,12 +22,20 @@ from cube.model.content import default_of
 from cube.model.restarts import AnnounceRestart
 from cube.model.units import listed
 
-LEVEL = 2  # what this program knows
+LEVEL = 3  # what this program knows
 # RemoveNode waits for tasks with a lease, and keeps the records of what batch jobs have done there; a node
 # that the brake keeps from going down has the time of that.
 CAREFUL_REMOVAL = 2
+# Volume records outlive their node and their job, and stored values record whether they were set by hand.
+KEPT_DATA = 3
 # `Struct`, `Struct.field` and `Enumeration.MEMBER` by the level that they came with; absent: 1.
-SINCE: dict[str, int] = {"ApplyPlan.seen_index": 2}
+SINCE: dict[str, int] = {
+    "ApplyPlan.seen_index": 2,
+    "MountSpec.copy_to": 3,
+    "RelocateVolume": 3,
+    "StoredVersion.origin": 3,
+    "Volume.lost_with": 3,
+}
 
 # What nodes say by themselves. Fields that are new are left out of it until the level has risen: if it were
 # refused, no task would be placed, and a node that cannot register would keep the level from rising.

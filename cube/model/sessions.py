@@ -19,6 +19,9 @@ NOT_EXECUTABLE = 126  # the exit codes that every shell has for these
 NOT_FOUND = 127
 
 
+IS_NO_DIRECTORY = 3  # the exit code of a "look" at a path that exists, and is not a directory
+
+
 class FileOrder(
     msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True, forbid_unknown_fields=True
 ):
@@ -26,8 +29,9 @@ class FileOrder(
 
     `get`: a tar archive of `path` is its output, below the path's last part (all that is in the
     directory, when that is `.`). `put`: the archive that is its input is unpacked into the directory
-    `path`. `look`: it exits with 0 when `path` is a directory, and its output is a FileOwner (or
-    nothing). A path that is not absolute is below the task's working directory."""
+    `path`. `look`: it exits with 0 when `path` is a directory, and with IS_NO_DIRECTORY for another
+    file. Its output is a FileOwner, or nothing. A path that is not absolute is below the task's
+    working directory."""
 
     action: Literal["get", "put", "look"]
     path: str

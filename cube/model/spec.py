@@ -151,7 +151,7 @@ class MountSpec(msgspec.Struct, frozen=True):
     """`mode`, `uid` and `gid` are of the file of a secret or config. None: whoever the task runs as.
     `target` is the file's name, with a process. `shared`: all tasks of the job that mount it are on the
     node where it is. `create`, of a bind mount: the directory is made where it is missing, and the slot
-    stays on that node."""
+    stays on that node. `copy_to`, of a secret or config: see cube.model.copies."""
 
     type: MountType
     target: str
@@ -164,6 +164,7 @@ class MountSpec(msgspec.Struct, frozen=True):
     exec: bool = False  # tmpfs only: programs in it may run
     shared: bool = False
     create: bool = False
+    copy_to: str = ""
 
     @property
     def is_sticky(self) -> bool:

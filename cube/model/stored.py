@@ -83,13 +83,15 @@ STORE_BYTES_MAX = 16 << 20  # of all versions together: it is in every snapshot
 VERSIONS_KEPT = 5  # the newest, besides those that versions of jobs have
 JOBS_MAX_EACH = 1_000  # that use one: a new version makes a new version of each, in one entry
 FINGERPRINT_BYTES = 32
+BY_HAND, FROM_FILES = "manual", "files"  # by `cube secret set`; with the files of a job
 
 
 class StoredVersion(msgspec.Struct, frozen=True, kw_only=True):
     """`data` is the value; a secret's is sealed. `fingerprint` of a secret is equal for equal values
     of one name, and tells nothing to those who have not the cluster key; empty for configs.
     `former_fingerprint`: with the last cluster key, while some nodes may still use it. `is_ordered`: Cube
-    made it, and may replace it; what a user has set stays."""
+    made it, and may replace it; what a user has set stays. `origin` is BY_HAND or FROM_FILES, or empty for
+    a version that an older release stored."""
 
     version: int
     data: bytes
@@ -99,6 +101,7 @@ class StoredVersion(msgspec.Struct, frozen=True, kw_only=True):
     actor: str = ""
     former_fingerprint: bytes = b""
     is_ordered: bool = False
+    origin: str = ""
 
     def __repr__(self) -> str:
         return f"StoredVersion({self.version}, {self.size_bytes} bytes)"

@@ -2,9 +2,15 @@
 
 from __future__ import annotations
 
+from collections.abc import Mapping
+
 from cube.model.cluster import ClusterState
-from cube.model.ids import NodeId
-from cube.model.volumes import Volume, volumes_of
+from cube.model.ids import JobId, NodeId
+from cube.model.units import listed
+from cube.model.volumes import Volume, retired_id, volumes_of
+
+NAMES_SHOWN_MAX = 5
+WARNINGS_MAX = 10
 
 
 def claims_of(state: ClusterState, node_id: NodeId, name: str) -> tuple[str, ...]:
@@ -30,13 +36,41 @@ def claims_of(state: ClusterState, node_id: NodeId, name: str) -> tuple[str, ...
     return tuple(sorted(found))
 
 
-def all_volumes(state: ClusterState) -> list[Volume]:
-    """Of every slot of every job, in no order."""
+def all_volumes(state: ClusterState, *, retired: bool = False) -> list[Volume]:
+    """Return the volumes of every slot of every job, or the retired ones, in no order."""
     return [
         volume
         for of_job in state.volumes.values()
         for volume in of_job.values()
-        if not volume.is_for_all
+        if not volume.is_for_all and volume.is_retired == retired
+    ]
+
+
+def records_named(state: ClusterState, name: str) -> list[Volume]:
+    """Return all records of volumes with this name, including retired ones, in no order."""
+    return [one for of_job in state.volumes.values() for one in of_job.values() if one.name == name]
+
+
+def volume_names_of(state: ClusterState, job_name: str) -> set[str]:
+    """Return the names of all volumes that jobs with this name have or had."""
+    job = state.job_named(job_name)
+    ids = [retired_id(job_name), *([] if job is None else [job.id])]
+    found = {one.name for id_ in ids if id_ in state.volumes for one in state.volumes[id_].values()}
+    groups = () if job is None else job.spec.groups.values()
+    return found.union(*map(volumes_of, groups))
+
+
+def lost_volume_warnings(volumes: Mapping[JobId, Mapping[str, Volume]]) -> list[str]:
+    """Return a warning for each job that has lost volumes. `volumes` is ClusterState.volumes."""
+    lost: dict[tuple[str, str], set[str]] = {}
+    for of_job in volumes.values():
+        for one in of_job.values():
+            if one.lost_with and not one.is_retired:
+                lost.setdefault((one.job, one.lost_with), set()).add(one.name)
+    return [
+        f"job {job} lost {listed(sorted(names), NAMES_SHOWN_MAX)} when node {node} was removed; "
+        f"tasks that need the data do not start. See cube why {job}"
+        for (job, node), names in sorted(lost.items())[:WARNINGS_MAX]
     ]
 
 

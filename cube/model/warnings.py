@@ -8,8 +8,9 @@ from __future__ import annotations
 from collections.abc import Callable
 
 from cube.model.spec import DriverName, GroupSpec, JobSpec, SecretRef, UpdateOrder
-from cube.model.stored import KIND_OF_MOUNT
 from cube.model.treeread import join
+from cube.model.units import listed
+from cube.model.volumes import shared_by
 
 _GROUP: tuple[tuple[str, Callable[[GroupSpec], bool], str], ...] = (
     (
@@ -29,7 +30,7 @@ _GROUP: tuple[tuple[str, Callable[[GroupSpec], bool], str], ...] = (
 
 def warnings(spec: JobSpec) -> list[str]:
     """`path: sentence` for each key that is valid and not honoured. Defaults never warn."""
-    found = _apart(spec)
+    found = [*_apart(spec), *_on_one_node(spec)]
     for name, group in spec.groups.items():
         base = f"groups.{name}"
         found += [f"{base}.{path}: {why}" for path, asked, why in _GROUP if asked(group)]
@@ -70,20 +71,22 @@ def _apart(spec: JobSpec) -> list[str]:
     return found
 
 
+def _on_one_node(spec: JobSpec) -> list[str]:
+    """Warn of groups whose replicas give no protection from the loss of a node."""
+    found = []
+    for name, group in spec.groups.items():
+        shared = list(shared_by(group))
+        if shared and group.count > 1 and not spec.is_everywhere(group):
+            what = f"volume {shared[0]}" if len(shared) == 1 else f"volumes {listed(shared, 3)}"
+            found.append(
+                f"groups.{name}.mounts: all {group.count} tasks run on the one node that has the shared "
+                f"{what}, so all of them stop when that node fails"
+            )
+    return found
+
+
 def _in_containers(base: str, group: GroupSpec) -> list[str]:
     found = []
-    for number, mount in enumerate(group.mounts):
-        is_named = group.user != "" and not group.user[0].isdigit()
-        if (
-            mount.type in KIND_OF_MOUNT
-            and is_named
-            and mount.uid is None
-            and not mount.mode & 0o044
-        ):
-            found.append(
-                f"{base}.mounts[{number}]: belongs to root, for what user {group.user} is, only the "
-                'image knows: set uid, or mode = "0444"'
-            )
     for variable, value in group.env.items():
         if isinstance(value, SecretRef):
             found.append(

@@ -14,7 +14,7 @@ from cube.model.treeread import NEAR_MAX, join, near_name
 from cube.scheduler import filters
 from cube.scheduler.failures import BAD_ENDS, last_words
 from cube.scheduler.ports import WARNINGS_MAX
-from cube.scheduler.restart import completed_by_itself, up_to_date
+from cube.scheduler.restart import completed_by_itself, has_run_once, up_to_date
 
 JOBS_KEPT = 16  # whose tasks are known by group
 
@@ -98,12 +98,22 @@ def _problem(state: ClusterState, job: Job, name: str) -> str | None:
             done = {
                 task.slot for task in tasks if completed_by_itself(task) and up_to_date(other, task)
             }
+            if spec.one_shot:
+                done = _still_done(other, tasks, done)
             short = _short("completed", sum(slot < spec.count for slot in done), spec.count)
             return short and short + _last_failure(other, tasks)
         case JobType.SERVICE | JobType.SYSTEM:
             slots = {task.slot for task in tasks if task.live and task.serving}
             short = _short("healthy", sum(slot < spec.count for slot in slots), spec.count)
             return short and short + _last_failure(other, tasks)
+
+
+def _still_done(job: Job, tasks: list[Task], slots: set[int]) -> set[int]:
+    """Return those of the slots in which no task of another version has completed since."""
+    by_slot: dict[int, list[Task]] = {}
+    for task in tasks:
+        by_slot.setdefault(task.slot, []).append(task)
+    return {slot for slot in slots if has_run_once(job, by_slot[slot])}
 
 
 def _last_failure(job: Job, tasks: list[Task]) -> str:

@@ -6,8 +6,8 @@ from collections.abc import Iterable, Sequence
 
 from cube.model.cluster import ClusterState, Job
 from cube.model.deployment import Deployment, DeploymentStatus, DeploymentStep
-from cube.model.lifecycle import PARTITIONED, Desired, TaskState
-from cube.model.spec import GroupSpec, OnUpdateFailure
+from cube.model.lifecycle import PARTITIONED, Desired, Health, TaskState
+from cube.model.spec import GroupSpec, OnCheckFailure, OnUpdateFailure
 from cube.model.task import Task
 from cube.model.units import format_duration
 from cube.scheduler import dependencies
@@ -86,6 +86,26 @@ def _failure(one: GroupPass) -> str:
     for task in one.given_up:
         if task.state is TaskState.FAILED and up_to_date(one.draft.job, task):
             return f"{task.name} failed: {last_words(task)}"
+    return _stays_unhealthy(one)
+
+
+def _stays_unhealthy(one: GroupPass) -> str:
+    """Return why an update has failed if a new task has been unhealthy for `min_healthy`, else "".
+
+    A task whose checks do not restart it never fails, and would hold up the rollback until the deadline.
+    """
+    deployment = one.draft.job.deployment
+    if deployment is None or not (deployment.may_go_back and one.phase.is_judged):
+        return ""
+    if any(check.on_failure is OnCheckFailure.RESTART for check in one.group.checks):
+        return ""
+    for task in one.tasks:
+        if task.live and task.version == deployment.version and task.health is Health.UNHEALTHY:
+            since_ms = max(task.health_at_ms, deployment.clock_at_ms)
+            due_ms = since_ms + one.group.update.min_healthy_ms
+            if due_ms <= one.draft.now_ms:
+                return f"{task.name} is unhealthy: {last_words(task)}"
+            one.draft.wake(due_ms)
     return ""
 
 

@@ -15,7 +15,7 @@ from cube.model.lifecycle import NodeStatus, TaskState
 from cube.model.reasons import StopReason
 from cube.model.spec import GroupSpec
 from cube.model.task import Task
-from cube.model.volumes import Volume, records_of, shared_by
+from cube.model.volumes import Volume, records_of, shared_by, shared_with
 from cube.scheduler.work import PlacementRequest, WaitCause, Waiting, WorkDraft
 
 
@@ -33,6 +33,9 @@ def local_volumes(
         for record in records_of(of_group, slot, its):
             if (volume := state.volume(job.volumes_id, *record)) is not None:
                 found.setdefault((volume.name, volume.node_id), volume)
+    if not found:  # the first place of a shared volume is beside those that it is mounted with
+        linked = (state.volume(job.volumes_id, "", 0, one) for one in shared_with(job.spec, group))
+        return tuple(filter(None, linked))[:1]
     return tuple(found.values())
 
 
@@ -52,12 +55,19 @@ def _pinned(draft: WorkDraft, request: PlacementRequest, begun: set[str]) -> lis
     if draft.job.spec.is_everywhere(request.spec):
         return [request]
     id_ = draft.job.volumes_id
-    shared = [s for s in shared_by(request.spec) if draft.state.volume(id_, "", 0, s) is None]
+    linked = shared_with(draft.job.spec, request.spec)
+    is_placed = any(draft.state.volume(id_, "", 0, name) is not None for name in linked)
+    own = [s for s in shared_by(request.spec) if draft.state.volume(id_, "", 0, s) is None]
+    shared = own if is_placed else linked
     free: list[int] = []
+    lost: list[int] = []
     pinned: list[tuple[int, NodeId]] = []
     for slot in request.slots:
         homes = local_volumes(draft.state, draft.job, request.group, request.spec, slot)
         nodes = dict.fromkeys(volume.node_id for volume in homes)
+        if any(volume.lost_with for volume in homes):
+            lost.append(slot)
+            continue
         if not begun.isdisjoint(shared):
             names = ", ".join(name for name in shared if name in begun)
             draft.waiting.append(Waiting(request.group, (slot,), WaitCause.SHARED, 0, names))
@@ -76,6 +86,8 @@ def _pinned(draft: WorkDraft, request: PlacementRequest, begun: set[str]) -> lis
             draft.wake(until_ms)
         else:
             pinned.append((slot, node_id))
+    if lost:
+        draft.waiting.append(Waiting(request.group, tuple(lost), WaitCause.VOLUME_LOST))
     found = []
     if pinned:
         found.append(_only_at(request, pinned))

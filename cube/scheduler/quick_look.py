@@ -12,7 +12,7 @@ from collections.abc import Sequence
 from cube.model.cluster import ClusterState, Job
 from cube.model.deployment import DeploymentStatus
 from cube.model.ids import NodeId
-from cube.model.lifecycle import ENDED, Desired
+from cube.model.lifecycle import ENDED, Desired, Health
 from cube.model.spec import JobType
 from cube.model.tally import JobTally
 from cube.model.task import Task
@@ -118,6 +118,8 @@ def _until_settled(
     state: ClusterState, job: Job, now_ms: int, tasks: Sequence[Task]
 ) -> JobWork | None:
     """A rollout whose tasks come up: until the next one has settled, or the deadline passes."""
+    if any(task.health is Health.UNHEALTHY for task in tasks):
+        return None  # the update may have failed
     settled = [rollout.settled_at_ms(job.spec.groups[task.group], task) for task in tasks]
     coming = [at_ms for at_ms in settled if at_ms is None or at_ms > now_ms]
     fails_ms = deadline_ms(job, progress_ms(state, job, tasks)) if coming else None

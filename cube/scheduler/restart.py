@@ -7,7 +7,7 @@ stay away from after a rejection, lost tasks whose node has come back.
 from __future__ import annotations
 
 import enum
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 
 import msgspec
 
@@ -86,6 +86,17 @@ def completed_by_itself(task: Task) -> bool:
     return task.exit_code == 0 and not stopping
 
 
+def has_run_once(job: Job, tasks: Iterable[Task], version: int = 0) -> bool:
+    """Check whether a slot of a one-shot group is done for `version` (0: the newest).
+
+    Only the task that completed last counts. After a failed migration the previous one is therefore not
+    run again, but going back past a successful one runs the older one, and its dependents wait for it.
+    """
+    completed = [task for task in tasks if completed_by_itself(task)]
+    last = max(completed, key=lambda task: (task.fence, task.created_at_ms), default=None)
+    return last is not None and up_to_date(job, last, version)
+
+
 def past_of(
     job: Job,
     group: GroupSpec,
@@ -106,6 +117,8 @@ def past_of(
         if last.stop_reason is StopReason.TASK_STOPPED and up_to_date(job, last, version):
             return SlotPast(Next.OVER, last=last)
     if not up_to_date(job, last, version):
+        if group.one_shot and has_run_once(job, ended, version):
+            return SlotPast(Next.DONE, last=last)
         return SlotPast(Next.PLACE, last=last)  # what failed before was something else
     match last.state:
         case TaskState.LOST:

@@ -76,8 +76,13 @@ def lives_alone(job: Job, group: GroupSpec) -> bool:
 
 
 def settled_at_ms(group: GroupSpec, task: Task) -> int | None:
-    """When the task has served long enough to be relied on; None: it does not serve."""
-    return task.serving_since_ms + group.update.min_healthy_ms if task.serving else None
+    """Return when the task will have served long enough to be relied on.
+
+    Return None if it does not serve, or is a one-shot task: that counts only once it has completed.
+    """
+    if not task.serving or group.one_shot:
+        return None
+    return task.serving_since_ms + group.update.min_healthy_ms
 
 
 def drain_due(node: Node | None, now_ms: int) -> bool:

@@ -174,6 +174,9 @@ def waiting(view: GroupView, one: Waiting) -> Iterator[Explanation]:
         case WaitCause.VOLUME:
             kind, hints = ExplanationKind.UNPLACED, ("mount only volumes that are on one node",)
             summary = f"{count} cannot be placed: {detail}"
+        case WaitCause.VOLUME_LOST:
+            yield _lost_volumes(view, slots)
+            return
         case WaitCause.ON_PARTITION:
             summary, have = detail, left if one.until_ms else ""
             if one.until_ms:
@@ -200,6 +203,24 @@ def waiting(view: GroupView, one: Waiting) -> Iterator[Explanation]:
     code = "volume" if cause is WaitCause.SHARED else cause.value
     reasons = [Reason(code, summary if have else detail, have=have)]
     yield view.make(slots, kind, summary, reasons=reasons, hints=hints)
+
+
+def _lost_volumes(view: GroupView, slots: Sequence[int]) -> Explanation:
+    lost = {
+        (volume.name, volume.lost_with)
+        for slot in slots
+        for volume in local_volumes(view.state, view.job, view.name, view.group, slot)
+        if volume.lost_with
+    }
+    detail = "; ".join(f"volume {name} was lost with node {node}" for name, node in sorted(lost))
+    names = " ".join(sorted({name for name, _ in lost}))
+    hints = (
+        f"cube volume recover {names} --node NODE    if the data is on NODE now",
+        f"cube volume recover {names} --empty    to start without the data",
+    )
+    summary = f"{count_of(slots)} cannot start: {detail}"
+    reasons = [Reason(WaitCause.VOLUME_LOST, detail)]
+    return view.make(slots, ExplanationKind.UNPLACED, summary, reasons=reasons, hints=hints)
 
 
 def _in_rollout(view: GroupView, slots: Sequence[int]) -> Explanation:

@@ -55,6 +55,7 @@ class WaitCause(enum.StrEnum):
     SCHEDULE = "schedule"  # no run begins: the schedule cannot be read here
     ROLLOUT = "rollout"
     VOLUME = "volume"
+    VOLUME_LOST = "volume_lost"
     SHARED = "shared"  # another slot gives their volume its place
     PARTNER = "partner"  # the task whose network they have does not run
 

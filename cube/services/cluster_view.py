@@ -16,6 +16,7 @@ from cube.model.errors import Unavailable
 from cube.model.explain import Explanation, ExplanationKind, Reason
 from cube.model.ids import CommandId, NodeId
 from cube.model.levels import versions
+from cube.model.volumeclaims import lost_volume_warnings
 from cube.network.certificate_words import explain_certificates
 from cube.network.egress import without_egress
 from cube.network.proxy_job import explain_sites
@@ -129,6 +130,7 @@ class ClusterView:
         self._brake = Derived(brake_of)
         self._full = Derived(room_warning)
         self._replicas = Derived(replica_warnings)
+        self._lost_volumes = Derived(lost_volume_warnings)
         self._versions = Derived(_versions_of)
         self._thinking = asyncio.Lock()  # a dry run takes all of a processor
 
@@ -221,6 +223,7 @@ class ClusterView:
             found.append(full)
         found += restarts(self._feed.state, node.leader_clock.now_ms())
         found += self._replicas.of(self._feed.state.nodes)
+        found += self._lost_volumes.of(self._feed.state.volumes)
         found += silent_drivers(self._feed.state)
         found += without_egress(self._feed.state)
         rotation = self._feed.state.trust.rotation

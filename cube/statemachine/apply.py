@@ -16,6 +16,7 @@ from cube.model.events import Event
 from cube.model.outcome import Done, Outcome, Rejected, RejectReason
 from cube.model.restarts import AnnounceRestart
 from cube.model.units import format_size
+from cube.model.volumes import RelocateVolume
 from cube.statemachine import (
     certificates,
     deployments,
@@ -32,6 +33,7 @@ from cube.statemachine import (
     tasks,
     timekeeping,
     trust,
+    volumes,
 )
 from cube.statemachine.actors import announce, announce_leader
 from cube.statemachine.audit import audited
@@ -121,6 +123,8 @@ def _dispatch(draft: Draft, body: c.Body) -> Outcome:
             return nodes.by_hand(draft, body)
         case c.RemoveNode():
             return nodes.remove(draft, body)
+        case RelocateVolume():
+            return volumes.relocate(draft, body)
         case c.InitTrust():
             return trust.init(draft, body)
         case c.RotateJoinToken() | c.CreateJoinToken() | c.UseJoinToken() | c.RemoveJoinToken():

@@ -6,7 +6,7 @@ drop_task, which keep all indexes; a draft that is thrown away has changed nothi
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection
+from collections.abc import Collection
 
 import msgspec
 
@@ -356,14 +356,12 @@ class Draft:
     def put_volume(self, volume: Volume) -> None:
         self._volumes.set(volume.job_id, volume.key, volume)
 
-    def drop_volumes(self, job_id: JobId, is_over: Callable[[Volume], bool]) -> None:
-        """Where they were is forgotten; nobody touches their data."""
-        for volume in [one for one in self._volumes.fold(job_id).values() if is_over(one)]:
-            self._volumes.discard(job_id, volume.key)
+    def drop_volume(self, volume: Volume) -> None:
+        self._volumes.discard(volume.job_id, volume.key)
 
-    def drop_volumes_of_node(self, node_id: NodeId) -> None:
-        for job_id in list(self.base.volumes):  # a node is removed by an entry of its own
-            self.drop_volumes(job_id, lambda volume: volume.node_id == node_id)
+    def volumes_under(self, job_id: JobId) -> list[Volume]:
+        """Return the records that are stored under this id, sorted by key."""
+        return sorted(self._volumes.fold(job_id).values(), key=lambda volume: volume.key)
 
     # Secrets and configs
 

@@ -13,7 +13,7 @@ from cube.model.spec import COUNT_MAX, JobType
 from cube.statemachine import cycles, deployments, images, network, runs, sites, stored
 from cube.statemachine.draft import Draft
 from cube.statemachine.tasks import want
-from cube.statemachine.volumes import forget_unused, moved_volumes
+from cube.statemachine.volumes import follow_spec, moved_volumes, retire
 
 
 def submit(draft: Draft, body: c.SubmitJob) -> Outcome:
@@ -59,6 +59,7 @@ def submit(draft: Draft, body: c.SubmitJob) -> Outcome:
         )
         job = network.with_addresses(draft, job, body.spec)
         draft.put_job(deployments.begin(draft, runs.follow(draft, None, job)), "submitted")
+        follow_spec(draft, job)
         return JobAccepted(job.id, job.name, 1, changed=True, created=True)
     wanted = msgspec.structs.replace(
         wanted, generation=job.versions[-1].generation, edits=body.edits
@@ -104,7 +105,7 @@ def _new_version(
         wanted = msgspec.structs.replace(wanted, actor=draft.actor, reason="")
         job = deployments.add_version(draft, job, wanted, may_restore_groups=may_restore_groups)
     draft.put_job(runs.follow(draft, before, job), kind)
-    forget_unused(draft, job)
+    follow_spec(draft, job)
     return JobAccepted(job.id, job.name, job.version, changed=True, created=False)
 
 
@@ -253,7 +254,7 @@ def delete(draft: Draft, body: c.DeleteJob) -> Outcome:
     if job is None:
         return _missing(body.job)
     draft.put_job(msgspec.structs.replace(job, deleted=True, stopped=True), "deleted")
-    draft.drop_volumes(job.id, lambda _volume: True)
+    retire(draft, draft.volumes_under(job.id))
     runs.forget_all(draft, job)
     runs.remove_tasks(draft, job)
     return Done()

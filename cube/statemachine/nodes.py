@@ -21,6 +21,7 @@ from cube.statemachine.network import node_number
 from cube.statemachine.node_address import change_address
 from cube.statemachine.tasks import lose
 from cube.statemachine.trust import ban
+from cube.statemachine.volumes import lose_with
 
 NODES_MAX = 10_000  # per cluster: what the scheduler is measured at
 
@@ -191,8 +192,7 @@ def _is_result(draft: Draft, task: Task) -> bool:
 
 
 def remove(draft: Draft, body: c.RemoveNode) -> Outcome:
-    """The node and the records of its tasks are gone, and its data is given up: slots whose volumes were
-    there may go anywhere. Only what was done there stays done."""
+    """Remove the node and the records of its tasks, except for completed work. Its volumes are lost."""
     node = draft.node(body.node_id)
     if node is None:
         return _missing(body.node_id)
@@ -209,7 +209,7 @@ def remove(draft: Draft, body: c.RemoveNode) -> Outcome:
             draft.put_task(msgspec.structs.replace(task, released=True), "released")
         else:
             draft.drop_task(task)
-    draft.drop_volumes_of_node(node.id)
+    lose_with(draft, node)
     draft.drop_node(node)
     ban(draft, node.id)
     return Done()

@@ -12,10 +12,13 @@ import msgspec
 from cube.model import commands as c
 from cube.model.cluster import Job
 from cube.model.events import ConfigEvent, SecretEvent
+from cube.model.levels import KEPT_DATA
 from cube.model.outcome import Done, Outcome, Rejected, RejectReason, StoredAccepted
 from cube.model.spec import JobSpec, JobType
 from cube.model.stored import (
+    BY_HAND,
     FINGERPRINT_BYTES,
+    FROM_FILES,
     JOBS_MAX_EACH,
     NAME_ACCEPTED,
     NAMES_MAX,
@@ -33,7 +36,7 @@ from cube.model.stored import (
 from cube.model.units import listed
 from cube.statemachine import deployments, rotation
 from cube.statemachine.draft import Draft
-from cube.statemachine.volumes import forget_unused
+from cube.statemachine.volumes import follow_spec
 
 NAMED_MAX = 5  # jobs named in a sentence
 LISTED_MAX = 20  # jobs listed in an outcome
@@ -99,7 +102,13 @@ def store(draft: Draft, body: c.StoreVersion) -> Outcome:
         at = f"is at version {present}" if present else "does not exist"
         wanted = f", not {body.expected_version}" if body.expected_version and present else ""
         return Rejected(RejectReason.CONFLICT, f"{ref} {at}{wanted}")
+    origin = "" if draft.level < KEPT_DATA else FROM_FILES if body.except_job else BY_HAND
     if known is not None and _is_same(known.newest, body):
+        if origin == FROM_FILES != known.newest.origin:  # the job's files have caught up
+            newest = msgspec.structs.replace(known.newest, origin=origin)
+            draft.put_stored(
+                msgspec.structs.replace(known, versions=(*known.versions[:-1], newest))
+            )
         return StoredAccepted(body.kind, body.name, present, changed=False)
     if body.kind is StoredKind.SECRET and not rotation.is_sealed_well(draft.trust, body.data):
         return Rejected(RejectReason.REFUSED, rotation.OLD_SEAL)
@@ -111,6 +120,7 @@ def store(draft: Draft, body: c.StoreVersion) -> Outcome:
         size_bytes=body.size_bytes,
         created_at_ms=draft.now_ms,
         actor=draft.actor,
+        origin=origin,
     )
     after = _with_version(draft, ref, known, version, using)
     over = _over_limits(draft, known, after)
@@ -201,7 +211,7 @@ def _roll(draft: Draft, ref: StoredRef, version: int, using: list[Job]) -> list[
         )
         after = msgspec.structs.replace(after, versions=(*after.versions[:-1], entry))
         draft.put_job(after, f"{ref.kind.value}_changed")
-        forget_unused(draft, after)
+        follow_spec(draft, after)
     return [job.name for job in jobs]
 
 

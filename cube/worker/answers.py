@@ -121,7 +121,7 @@ def _hear_image(local: LocalTask, seen: Observation) -> None:
             local.checks = {}
             say_health(local)
         return
-    check = local.checks.setdefault(IMAGE_CHECK, image_check(local.group))
+    check = local.checks.setdefault(IMAGE_CHECK, image_check())
     turned_bad = seen.health is Health.UNHEALTHY and check.status is not Health.UNHEALTHY
     if seen.health is not Health.UNKNOWN:  # an engine that was restarted begins its checks anew
         check.status = seen.health

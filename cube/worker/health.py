@@ -20,7 +20,6 @@ from cube.model.spec import (
     GroupSpec,
     JobType,
     OnCheckFailure,
-    RestartCondition,
 )
 
 BY_ENGINE = -1  # CheckState.token of the image's own check, which is not for us to make
@@ -94,7 +93,7 @@ def adopted_checks(group: GroupSpec, health: Health, now_ms: int) -> dict[str, C
     checks = fresh_checks(group, now_ms)
     if health is Health.HEALTHY:
         if not checks:
-            checks[IMAGE_CHECK] = image_check(group)
+            checks[IMAGE_CHECK] = image_check()
         for check in checks.values():
             check.status = Health.HEALTHY
             check.successes = check.spec.healthy_after
@@ -121,12 +120,9 @@ def hears_image(group: GroupSpec, job_type: JobType) -> bool:
     return not group.checks and not ends
 
 
-def image_check(group: GroupSpec) -> CheckState:
-    """Begun, as far as is known. As with the checks of compose files, what is not to be restarted is told
-    of and goes on."""
-    is_final = group.restart.policy is RestartCondition.NEVER
-    on_failure = OnCheckFailure.IGNORE if is_final else OnCheckFailure.RESTART
-    spec = CheckSpec(IMAGE_CHECK, CheckType.EXEC, on_failure=on_failure)
+def image_check() -> CheckState:
+    """Return the state of an image's HEALTHCHECK. As in Docker, a failure only marks the task."""
+    spec = CheckSpec(IMAGE_CHECK, CheckType.EXEC, on_failure=OnCheckFailure.IGNORE)
     return CheckState(spec, due_ms=0, grace_until_ms=0, token=BY_ENGINE)
 
 

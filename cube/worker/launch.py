@@ -126,6 +126,7 @@ def _files(group: GroupSpec, uses: Mapping[str, int]) -> tuple[LaunchFile, ...]:
                 mode=mount.mode,
                 uid=mount.uid,
                 gid=mount.gid,
+                copy_to=mount.copy_to,
             )
         )
     return tuple(files)

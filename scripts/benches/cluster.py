@@ -68,7 +68,7 @@ def start(cluster: TestCluster, times: int) -> dict[str, Any]:
         whole.append(time.monotonic() - began)
         line = next(text for text in done.stderr.splitlines() if " is running: " in text)
         told.append(float(line.rsplit("(", 1)[1].rstrip("s)")))
-        cluster.cube("rm", "hello")
+        cluster.cube("rm", "--yes", "hello")
         wait_for("it has gone", lambda: not cluster.tasks())
     return {"submit_to_3_healthy_s": spread(told), "cube_run_whole_command_s": spread(whole)}
 
@@ -128,7 +128,7 @@ def death(cluster: TestCluster, times: int) -> dict[str, Any]:
         cluster.cube("scale", "spread=0")
         wait_for("none is left", lambda: not cluster.tasks("spread"))
         cluster.cube("scale", "spread=3")
-    cluster.cube("rm", "spread")
+    cluster.cube("rm", "--yes", "spread")
     return {f"{role}_death_to_replacement_running_s": spread(v) for role, v in gaps.items() if v}
 
 
@@ -167,7 +167,7 @@ def api(cluster: TestCluster, seconds: float) -> dict[str, Any]:
         count += 1
     lists = count / (time.monotonic() - began)
     connection.close()
-    cluster.cube("rm", "many")
+    cluster.cube("rm", "--yes", "many")
     wait_for("none is left", lambda: not cluster.tasks("many"))
     return {
         "list_100_tasks_per_s": round(lists),

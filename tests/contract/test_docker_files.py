@@ -15,7 +15,7 @@ from cube.cli.files.archives import pack, unpack
 from cube.model.errors import DriverFailed
 from cube.model.ids import TaskId
 from cube.model.launch import Launch
-from cube.model.sessions import ExecOrder, FileOrder, FileOwner
+from cube.model.sessions import IS_NO_DIRECTORY, ExecOrder, FileOrder, FileOwner
 from cube.model.spec import MountSpec, MountType
 from tests.contract.docker_rig import OBEYS, WAITS, DockerRig, run, shell, with_options
 from tests.contract.driver_cases import new_task_id
@@ -100,10 +100,10 @@ async def test_files_go_into_a_task_as_its_users(rig: DockerRig, tmp_path: Path)
     (tmp_path / "d" / "big").write_bytes(os.urandom(2_000_000))
     code, said = await files(rig, task_id, "look", ".")
     assert (code, msgspec.json.decode(said, type=FileOwner)) == (0, FileOwner())
-    assert (await files(rig, task_id, "look", "/etc/passwd"))[0] == 1
+    assert (await files(rig, task_id, "look", "/etc/passwd"))[0] == IS_NO_DIRECTORY
     assert (await files(rig, task_id, "look", "nowhere"))[0] == 1
     assert (await files(rig, task_id, "look", "/to-srv"))[0] == 0
-    assert (await files(rig, task_id, "look", "/to-passwd"))[0] == 1
+    assert (await files(rig, task_id, "look", "/to-passwd"))[0] == IS_NO_DIRECTORY
     out = io.BytesIO()
     pack(tmp_path / "d", "in", out, FileOwner(1234, 1235))
     assert await files(rig, task_id, "put", ".", out.getvalue()) == (0, b"")

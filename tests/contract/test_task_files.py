@@ -10,7 +10,7 @@ import msgspec
 import pytest
 
 from cube.adapters import task_files
-from cube.adapters.docker_engine.file_mounts import owner_of
+from cube.adapters.docker_engine.file_mounts import numeric_owner
 from cube.adapters.task_files import TaskFiles
 from cube.model.errors import DriverFailed
 from cube.model.ids import ClusterId, NodeId, TaskId
@@ -202,7 +202,7 @@ def test_of_removed_nodes_nothing_is_left(memory: str) -> None:
     ],
 )  # fmt: skip
 def test_whom_a_container_s_files_are_for(user: str, owner: tuple[int, int] | None) -> None:
-    assert owner_of(user) == owner
+    assert numeric_owner(user) == owner
 
 
 def test_no_repr_shows_a_value() -> None:

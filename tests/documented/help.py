@@ -29,6 +29,7 @@ NOT_RUN = {
     "cube cluster join-token rm": "needs an id",
     "cube ui": "opens a browser",
     "cube debug": "takes long, and has tests of its own",
+    "cube volume recover": "needs a node that is lost",
     "cube volume rm": "the volume has another name here: see world.py",
 }
 _ROLLOUT = "cube update shop/web --detach --env A=$RANDOM"  # takes some seconds
@@ -63,7 +64,8 @@ case $name in shop | hello) ;; *) cube rm "$name" --detach ;; esac; done""",
     "start": "cube stop shop --detach",
     "task": "rolled_out",
     "task restart": "rolled_out",
-    "task signal": "rolled_out",
+    # An earlier example restarts this task, and nothing shows when that restart has begun.
+    "task signal": "cube rm shop; shown=1 cube run shop.toml",
     "task stop": "rolled_out",
 }
 LAST = ("stop", "start", "rm")  # after all others, which need the job

@@ -23,6 +23,9 @@ cube() {
   logs* | events* | deployment*) case " $* " in *" -f "* | *" --follow "* | *" watch "*) follows=1 ;; esac ;;
   esac
   case " $* " in *" --detach "* | *" --help "*) detach=() before= ;; esac
+  case "$1 $2" in # the reader is at a terminal, and agrees
+  "rm "* | "cp "* | "rollback "* | *" rm" | "node drain" | "cluster rotate-ca") set -- "$@" --yes ;;
+  esac
   if [ "$2 $#" = "set 3" ] && [ /dev/stdin -ef /dev/null ]; then exec 4<<<typed; else exec 4<&0; fi # it asks
   if [ -n "$follows" ]; then
     ask "$FOLLOW_S" "$@" <&4 || code=$?
@@ -76,7 +79,7 @@ rolled_out() {
 forget() {
   local kind name
   for kind in image secret config; do
-    for name in $(ask "$COMMAND_S" "$kind" ls -o name); do ask "$COMMAND_S" "$kind" rm "$name"; done
+    for name in $(ask "$COMMAND_S" "$kind" ls -o name); do ask "$COMMAND_S" "$kind" rm --yes "$name"; done
   done &>/dev/null </dev/null || true
 }
 [ -z "${CUBE_SERVER:-}" ] || forget # without it, a page has no `cube`

@@ -135,4 +135,4 @@ def test_a_key_that_is_not_honoured_is_named(one: TestCluster) -> None:
     done = one.cube("run", "-", "--detach", stdin=job)
     assert "warning: " in done.stderr
     assert "groups.g.ports.http.target" in done.stderr
-    one.cube("rm", "w")
+    one.cube("rm", "--yes", "w")

@@ -42,10 +42,10 @@ def test_a_compose_file_runs_and_its_job_file_is_the_same_job(
 
     # Its volume ends only when somebody asks, and nobody has a right to it.
     assert "belongs to blog.db.0" in cluster.cube("volume", "rm", VOLUME, code=5).stderr
-    cluster.cube("rm", "blog")
+    cluster.cube("rm", "--yes", "blog")
 
     def removed() -> bool:
-        return cluster.cube("volume", "rm", VOLUME, code=None).returncode == 0
+        return cluster.cube("volume", "rm", "--yes", VOLUME, code=None).returncode == 0
 
     assert VOLUME in cluster.cube("volume", "ls").stdout
     wait_for("the volume is removed once its containers are", removed)

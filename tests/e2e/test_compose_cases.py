@@ -30,15 +30,15 @@ def test_compose_files_run_as_they_are(docker_cluster: TestCluster) -> None:
     assert run("process-one") == "", "nothing is said of a service without a port"
     wait_for("it is process 1", lambda: printed("process 1"))
     assert not printed("not process 1")
-    cluster.cube("rm", "cases")
+    cluster.cube("rm", "--yes", "cases")
 
     run("no-memory-limit")
     wait_for("it has the memory that it needs", lambda: printed("enough"))
-    cluster.cube("rm", "cases")
+    cluster.cube("rm", "--yes", "cases")
 
     assert "http://127.0.0.1:18099/  only for programs on that host" in run("loopback-port")
     assert answer_of("http://127.0.0.1:18099/hostname")
-    cluster.cube("rm", "cases")
+    cluster.cube("rm", "--yes", "cases")
 
     assert "  vote  http://127.0.0.1:18080/\n" in run("replicas-one-port")
     assert answer_of("http://127.0.0.1:18080/hostname")

@@ -66,7 +66,7 @@ def test_a_run_goes_on_when_the_leader_dies(cluster: TestCluster, everybodys: Pa
     assert [run["run"] for run in runs()] == [2, 1]
     told = cluster.cube("status", "nightly", at=at)
     assert "1 completed, 0 failed" in told.stdout
-    cluster.cube("rm", "nightly", at=at)
+    cluster.cube("rm", "--yes", "nightly", at=at)
     assert cluster.cube_json("job", "ls", at=at)["items"] == []
 
 

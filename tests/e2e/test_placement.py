@@ -71,7 +71,7 @@ def deployment(cluster: TestCluster, name: str) -> Json:
 
 def remove(cluster: TestCluster, *jobs: str) -> None:
     for job in jobs:
-        cluster.cube("rm", job)
+        cluster.cube("rm", "--yes", job)
 
 
 def test_canaries_wait_to_be_promoted(nodes: TestCluster) -> None:
@@ -121,7 +121,7 @@ def test_an_important_job_takes_the_room_of_others(nodes: TestCluster) -> None:
     assert "preempted by high.g" in nodes.cube("task", "show", victim["id"]).stdout
     why = nodes.cube("why", "low").stdout
     assert f"low.g.{victim['slot']}" in why and "not enough cpu" in why
-    nodes.cube("rm", "high")  # and it comes back
+    nodes.cube("rm", "--yes", "high")  # and it comes back
     again = nodes.serving("low", 3)
     assert {same(one) for one in before} - {same(victim)} < {same(one) for one in again}
     remove(nodes, "low")
@@ -217,9 +217,9 @@ def test_a_job_that_is_removed_and_run_again_finds_nobody_in_its_directory(
         spec = sleeper("writer", 1, command=["sh", "-c", WRITER], working_dir=name)
         nodes.run("-", "--format", "json", stdin=as_json(spec))
         wait_for("it writes", (directory / "lock").exists)
-        nodes.cube("rm", "--detach", "writer")
+        nodes.cube("rm", "--yes", "--detach", "writer")
         nodes.run("-", "--format", "json", stdin=as_json(spec))
-        assert "all tasks of writer have stopped" in nodes.cube("rm", "writer").stderr
+        assert "all tasks of writer have stopped" in nodes.cube("rm", "--yes", "writer").stderr
         assert list(directory.iterdir()) == []
 
 

@@ -147,7 +147,7 @@ def test_a_state_saved_on_a_follower_is_restored_elsewhere(cluster: TestCluster)
     cluster.cube("run", "--name", "y", "--count", "0", "--detach", "--", "true", at=leader)
     file = str(cluster.directory / "saved")
     header = cluster.cube_json("raft", "snapshot", "save", file, at=follower)
-    cluster.cube("raft", "snapshot", "save", file, at=follower, code=5)
+    cluster.cube("raft", "snapshot", "save", file, at=follower, code=2)
     assert cluster.cube_json("raft", "snapshot", "inspect", file) == header
     keys = str(cluster.directory / "keys.json")
     shutil.copy(leader.directory / "keys.json", keys)

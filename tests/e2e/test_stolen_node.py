@@ -174,7 +174,9 @@ def test_a_stolen_node_is_out_at_once_and_nobody_else_notices(
 
     load = Load(secure, first, second)
     try:
-        secure.cube("cluster", "rotate-ca", "--detach", "--reason", "n4 was stolen", at=second)
+        secure.cube(
+            "cluster", "rotate-ca", "--yes", "--detach", "--reason", "n4 was stolen", at=second
+        )
         shaky.kill()
         # It holds the rotation up, but the thief is out already.
         wait_for("n1 has applied it", lambda: phase(first))
@@ -259,7 +261,7 @@ def test_a_compromised_node_is_removed_and_all_keys_are_replaced(
     user = ("--cacert", str(copy), "--token", token)
     nothing = tmp_path / "nothing"
     said = secure.cube(
-        *user, "node", "rm", gone.name, "--compromised", data_dir=nothing, timeout_s=200
+        *user, "node", "rm", gone.name, "--compromised", "--yes", data_dir=nothing, timeout_s=200
     ).stderr
     for sentence in (
         "secrets of jobs that ran there: password\n", "so these too: other\n", "the new keys go to n1",
@@ -285,7 +287,7 @@ def test_a_state_that_was_saved_in_the_middle_is_restored_and_goes_on(
     down.kill()
     keys, saved = tmp_path / "keys.json", str(tmp_path / "saved")
     keys.write_bytes((first.directory / "keys.json").read_bytes())
-    secure.cube("cluster", "rotate-ca", "--detach")
+    secure.cube("cluster", "rotate-ca", "--yes", "--detach")
     secure.cube("raft", "snapshot", "save", saved)
     first.kill()
     new = secure.add("new")

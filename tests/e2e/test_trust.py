@@ -72,7 +72,7 @@ def test_a_cluster_that_trusts_nobody_without_proof(secure: TestCluster) -> None
     viewer = (*ca, "--token", made["token"])
     assert "hello.web.0" in secure.cube(*viewer, "ps", data_dir=nothing).stdout
     assert "viewer" in secure.cube(*viewer, "stop", "hello", code=6, data_dir=nothing).stderr
-    secure.cube("token", "rm", made["id"])
+    secure.cube("token", "rm", "--yes", made["id"])
     secure.cube(*viewer, "ps", code=6, data_dir=nothing)
     assert made["id"] not in secure.cube("token", "ls").stdout
     # Logs go from node to node

@@ -94,7 +94,7 @@ def test_hello_runs_and_every_command_answers_at_every_node(cluster: TestCluster
     assert not any(pid_exists(task["handle"]) for task in after)
     cluster.cube("start", "hello")
     cluster.serving("hello", 5)
-    cluster.cube("rm", "hello")
+    cluster.cube("rm", "--yes", "hello")
     cluster.cube("status", "hello", code=4)
     cluster.cube("run", HELLO)  # the name may be used again at once
     cluster.serving("hello", 3)

@@ -209,7 +209,7 @@ def test_a_certificate_of_a_user_is_served_and_so_is_the_next_one(shop: Shop) ->
         shop.cluster.cube("secret", "set", f"cert/{HOST}", str(pem))
         shop.wait_shown(ssl.PEM_cert_to_DER_cert(pem.read_text().partition("-----BEGIN PRIV")[0]))
     assert f"from secret cert/{HOST}" in shop.cluster.cube("service", "ls")
-    shop.cluster.cube("secret", "rm", f"cert/{HOST}")
+    shop.cluster.cube("secret", "rm", "--yes", f"cert/{HOST}")
     shop.wait_shown(before)
 
 
@@ -234,8 +234,8 @@ def test_why_names_the_host_whose_port_another_program_has(shop: Shop) -> None:
     cluster.cube("stop", INGRESS_JOB)
     assert f"job {INGRESS_JOB} is stopped" in cluster.cube("why", "shop")
     # Once nobody wants the port, it is free for others.
-    cluster.cube("rm", "shop")
-    cluster.cube("rm", INGRESS_JOB)
+    cluster.cube("rm", "--yes", "shop")
+    cluster.cube("rm", "--yes", INGRESS_JOB)
     listen = (
         f"import socket; s = socket.create_server(('{cluster.agents[1].address}', 80)); input()"
     )

@@ -35,6 +35,7 @@ from cube.model.spec import (
 )
 from cube.model.stored import StoredKind
 from cube.model.trust import GossipKey, TokenRecord, TokenRole
+from cube.model.volumes import RelocateVolume
 from cube.statemachine.apply import apply
 from tests.builders import facts, group, job
 
@@ -394,6 +395,7 @@ def bodies() -> st.SearchStrategy[c.Body]:
             st.dictionaries(st.text(max_size=2), st.text(max_size=2), max_size=2),
         ),
         st.builds(c.RemoveNode, NODES),
+        st.builds(RelocateVolume, st.just("data"), NODES, NODES | st.just("")),
         trust_bodies(),
         stored_bodies(),
         stored_bodies(),

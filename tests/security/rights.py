@@ -95,6 +95,7 @@ POST /v1/tasks/{task}/signal
 POST /v1/secrets
 PUT /v1/secrets/{name}
 DELETE /v1/secrets/{name}
+POST /v1/secrets/{name}/compare
 POST /v1/configs
 PUT /v1/configs/{name}
 DELETE /v1/configs/{name}
@@ -116,6 +117,7 @@ PUT /v1/nodes/{node}/drain
 PUT /v1/nodes/{node}/eligibility
 PUT /v1/nodes/{node}/labels
 DELETE /v1/nodes/{node}/volumes/{name}
+POST /v1/volumes/recover
 POST /v1/nodes/{node}/gc
 GET /v1/tokens
 POST /v1/tokens

@@ -57,7 +57,7 @@ def test_defaults_do_not_warn(name: str) -> None:
             GROUP + 'user = "nginx"\nmounts = [ { type = "secret", source = "a" }, '
             '{ type = "config", source = "a" }, { type = "secret", source = "b", uid = 101 }, '
             '{ type = "secret", source = "c", mode = "0444" } ]',
-            ["groups.g.mounts[0]"],
+            [],
         ),
         (TWO % ("", ""), ["groups.h.mounts[0]"]),
         (TWO % (", shared = true", ", shared = true"), []),

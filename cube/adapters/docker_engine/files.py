@@ -9,10 +9,8 @@ from __future__ import annotations
 
 import asyncio
 import base64
-import io
 import json
 import posixpath
-import tarfile
 import urllib.parse
 from collections.abc import AsyncIterator, Callable
 from functools import partial
@@ -26,9 +24,10 @@ from cube.adapters.docker_engine.engine import Client, Engine
 from cube.adapters.docker_engine.exec import ANSWER_S
 from cube.adapters.docker_engine.failures import engine_down
 from cube.adapters.docker_engine.marks import Marks, Raw
+from cube.adapters.docker_engine.scratch import read_entry
 from cube.model.errors import DriverFailed
 from cube.model.ids import TaskId
-from cube.model.sessions import ExecOutput, FileOrder, FileOwner
+from cube.model.sessions import IS_NO_DIRECTORY, ExecOutput, FileOrder, FileOwner
 from cube.model.spec import ID_MAX
 from cube.ports.session import Session
 
@@ -65,7 +64,7 @@ async def open_files(
             return None
         if tmpfs_of(inspected):  # a link may lead there, such as /var/run
             behind = order.action != "get" or path.endswith("/.")
-            where = resolved(path, partial(_stat, client, inspected["Id"]), behind=behind)
+            where = resolved(path, partial(stat_path, client, inspected["Id"]), behind=behind)
             if where is None or is_unseen(where, inspected):
                 return None
         place = _Place(inspected["Id"], client.api_version, path)
@@ -143,20 +142,19 @@ def resolved(path: str, stat: Callable[[str], tuple[int, str]], *, behind: bool)
 
 def _look(client: Client, place: _Place, inspected: Raw) -> FileSession:
     """On a thread. A link to a directory is one."""
-    mode, target = _stat(client, place.container_id, place.path)
+    mode, target = stat_path(client, place.container_id, place.path)
     if mode & LINK:
-        mode, _ = _stat(client, place.container_id, target)
-    if not mode & DIRECTORY:
-        return FileSession(1)
+        mode, _ = stat_path(client, place.container_id, target)
     owner = owner_of(
         inspected["Config"].get("User") or "",
-        lambda name: _accounts(client, place.container_id, name),
+        lambda name: read_accounts(client, place.container_id, name),
     )
-    return FileSession(0, msgspec.json.encode(owner))
+    code = 0 if mode & DIRECTORY else IS_NO_DIRECTORY if mode else 1
+    return FileSession(code, msgspec.json.encode(owner))
 
 
-def _stat(client: Client, container_id: str, path: str) -> tuple[int, str]:
-    """Go's FileMode of it, 0 where there is none; and where it leads in the end, if it is a link."""
+def stat_path(client: Client, container_id: str, path: str) -> tuple[int, str]:
+    """Return the path's mode (Go's FileMode; 0 if it does not exist), and its target if it is a link."""
     url = f"{client.base_url}/v{client.api_version}/containers/{container_id}/archive"
     answer = client.head(url, params={"path": path})
     if answer.status_code >= SERVER_ERROR:
@@ -201,23 +199,13 @@ def _id(text: str) -> int:
     return number if number <= ID_MAX else 0
 
 
-def _accounts(client: Client, container_id: str, name: str) -> str:
-    """What a task's own file says, of which nothing is to be trusted but that it is text."""
+def read_accounts(client: Client, container_id: str, name: str) -> str:
+    """Return the text of a container's /etc/passwd or /etc/group, or "". The text is not trustworthy."""
     try:
-        pieces, stat = client.get_archive(container_id, name)
-        if stat["size"] > ACCOUNTS_BYTES_MAX:
-            return ""
-        data = b""
-        for piece in pieces:
-            data += piece
-            if len(data) > 2 * ACCOUNTS_BYTES_MAX:
-                return ""
-        with tarfile.open(fileobj=io.BytesIO(data)) as tar:
-            member = tar.next()
-            file = tar.extractfile(member) if member is not None and member.isreg() else None
-            return "" if file is None else file.read(ACCOUNTS_BYTES_MAX).decode(errors="replace")
-    except (docker.errors.APIError, tarfile.TarError, ValueError):
+        entry = read_entry(client, container_id, name, ACCOUNTS_BYTES_MAX)
+    except docker.errors.APIError:
         return ""
+    return "" if entry is None or entry.data is None else entry.data.decode(errors="replace")
 
 
 async def _problem(connection: Connection, path: str) -> DriverFailed:

@@ -26,7 +26,7 @@ from cube.api.lookup import find_job, shown
 from cube.api.slots import JobStatus, JobSummary
 from cube.model import commands
 from cube.model.cluster import ClusterState, Job, JobVersion
-from cube.model.compose.project import Composed, parse_compose
+from cube.model.compose.project import Composed, keep_volume_names, parse_compose
 from cube.model.deployment import deployment_id
 from cube.model.ids import JobId
 from cube.model.jobfile.read import parse_tree
@@ -39,6 +39,7 @@ from cube.model.treetext import TEXT_BYTES_MAX, json_tree, toml_tree
 from cube.model.views.answers import Page
 from cube.model.views.jobs import JobChanged, JobTree, JobValid, JobVersionView, JobView
 from cube.model.views.why import WhyView
+from cube.model.volumeclaims import volume_names_of
 from cube.model.warnings import warnings
 from cube.network import proxy_job, service_address
 from cube.ports.cluster import Proposed
@@ -195,6 +196,7 @@ def _job_of(kind: str, data: bytes, state: ClusterState) -> tuple[JobSpec, tuple
     if kind in _YAML:
         composed = parse_compose(data)
         assert isinstance(composed, Composed), "without a directory no files are wanted"
+        composed = keep_volume_names(composed, volume_names_of(state, composed.spec.name))
         spec, notes = composed.spec, composed.warnings
     else:
         spec, notes = parse_tree(tree_of(data, toml_tree if kind == TOML else json_tree)), ()

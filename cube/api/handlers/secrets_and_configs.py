@@ -17,7 +17,13 @@ from cube.model.errors import BadPacket
 from cube.model.outcome import Done, StoredAccepted
 from cube.model.stored import NAME_ACCEPTED, Stored, StoredKind, StoredRef, is_name
 from cube.model.views.answers import Page
-from cube.model.views.stored import StoredChanged, StoredRemoved, StoredVersionView, StoredView
+from cube.model.views.stored import (
+    SecretCompared,
+    StoredChanged,
+    StoredRemoved,
+    StoredVersionView,
+    StoredView,
+)
 
 BYTES = "application/octet-stream"
 
@@ -75,6 +81,24 @@ async def show_config_value(call: Call) -> web.StreamResponse:
         content_type=BYTES,
         headers={"ETag": f'"{version.version}"', "X-Content-Type-Options": "nosniff"},
     )
+
+
+async def compare_secret(call: Call) -> Reply[SecretCompared]:
+    """Check whether a secret has this value. Nothing is changed."""
+    is_json = check_media_type(call, BYTES, JSON) == JSON
+    value = await read_body(call)
+    if is_json:
+        body = decode_json(value, ValueBody)
+        value = _given(body.value, body.data)
+    await call.catch_up()
+    stored = _find(call, StoredKind.SECRET)
+    try:
+        _, fingerprint = call.api.seal(stored.name, value)
+    except BadPacket as error:
+        raise invalid("value", str(error)) from None
+    newest = stored.newest
+    is_same = fingerprint in (newest.fingerprint, newest.former_fingerprint)
+    return call.json(SecretCompared(stored.name, newest.version, is_same))
 
 
 def make(kind: StoredKind) -> Answer:
@@ -200,4 +224,5 @@ def _view(stored: Stored, users: dict[str, list[str]]) -> StoredView:
             StoredVersionView(one.version, one.size_bytes, rfc3339(one.created_at_ms), one.actor)
             for one in stored.versions
         ),
+        origin=stored.newest.origin,
     )

@@ -1,26 +1,36 @@
 """/v1/volumes: where the volumes of slots are. /v1/nodes/{node}/volumes: what is on a node's disk.
 
-A volume is removed on its node's disk when a person asks for it and nobody has a right to it. The
-state need not change: it has no record of what nobody has a right to.
+A volume is deleted from its node's disk only on request, and only if no job has it.
 """
 
 from __future__ import annotations
 
+import contextlib
+from http import HTTPStatus
 from urllib.parse import quote
+
+import msgspec
 
 from cube.api import forwarding, query
 from cube.api.audit import PASSED_ON
-from cube.api.bodies import read_nothing
+from cube.api.bodies import read_json, read_nothing
 from cube.api.call import Call, Reply
-from cube.api.errors import Problem
+from cube.api.errors import Problem, invalid
 from cube.api.lookup import find_node, shown
 from cube.api.render import rfc3339
-from cube.model.cluster import ClusterState
-from cube.model.errors import DriverFailed
+from cube.model.cluster import ClusterState, Node
+from cube.model.errors import DriverFailed, OutcomeUnknown, Unavailable
+from cube.model.ids import NodeId
 from cube.model.views.answers import Page
-from cube.model.views.volumes import NodeVolumes, NodeVolumeView, VolumeRemoved, VolumeView
-from cube.model.volumeclaims import all_volumes, claims_of
-from cube.model.volumes import Volume
+from cube.model.views.volumes import (
+    NodeVolumes,
+    NodeVolumeView,
+    VolumeRecovered,
+    VolumeRemoved,
+    VolumeView,
+)
+from cube.model.volumeclaims import all_volumes, claims_of, records_named
+from cube.model.volumes import RelocateVolume, Volume
 
 NAME_CHARS_MAX = 255
 
@@ -28,7 +38,8 @@ NAME_CHARS_MAX = 255
 async def list_volumes(call: Call) -> Reply[Page[VolumeView]]:
     """List the volumes that tasks have, and on which nodes they are."""
     state = call.state
-    page, following = query.sorted_page(all_volumes(state), _key, call.query)
+    volumes = all_volumes(state, retired=query.flag(call.query, "retired"))
+    page, following = query.sorted_page(volumes, _key, call.query)
     return call.json(Page(tuple(_view(state, one) for one in page), following, state.index))
 
 
@@ -43,7 +54,7 @@ def _view(state: ClusterState, volume: Volume) -> VolumeView:
     return VolumeView(
         name=volume.name,
         node_id=volume.node_id,
-        node_name=volume.node_id if node is None else node.name,
+        node_name=(volume.lost_with or volume.node_id) if node is None else node.name,
         node_status="left" if node is None else node.status.value,
         job=volume.job,
         group=volume.group,
@@ -54,7 +65,53 @@ def _view(state: ClusterState, volume: Volume) -> VolumeView:
             if (task.group, task.slot, task.ended) == (volume.group, volume.slot, False)
         ),
         created_at=rfc3339(volume.created_at_ms),
+        lost=bool(volume.lost_with),
     )
+
+
+class RecoverBody(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
+    """Either `node`, which has the data now, or `empty`. `lost_with` names the removed node, and is
+    required if volumes of this name were lost with several nodes."""
+
+    name: str
+    node: str = ""
+    empty: bool = False
+    lost_with: str = ""
+
+
+async def recover_volume(call: Call) -> Reply[VolumeRecovered]:
+    """Recover a lost volume from the node that has its data, or as an empty one."""
+    body, data = await read_json(call, RecoverBody)
+    if bool(body.node) == body.empty:
+        raise invalid("node", "send either node or empty")
+    await call.catch_up()
+    lost = _find_lost(call.state, body)
+    node = find_node(call.state, body.node) if body.node else None
+    command = RelocateVolume(body.name, lost[0].node_id, NodeId("") if node is None else node.id)
+    proposed = await call.propose(command, data)
+    jobs = tuple(sorted({one.job for one in lost if not one.is_retired}))
+    name = None if node is None else node.name
+    return call.json(VolumeRecovered(name=body.name, node=name, jobs=jobs, index=proposed.index))
+
+
+def _find_lost(state: ClusterState, body: RecoverBody) -> list[Volume]:
+    """Return the records of the one lost volume that the request names. Raises Problem."""
+    lost = [
+        one
+        for one in records_named(state, body.name)
+        if one.lost_with and body.lost_with in ("", one.lost_with, one.node_id)
+    ]
+    # A retired record does not make a volume that a job is waiting for ambiguous.
+    lost = [one for one in lost if not one.is_retired] or lost
+    nodes = {one.node_id: one.lost_with for one in lost}
+    if not nodes:
+        raise Problem(
+            "not_found", f"there is no lost volume {shown(body.name)}", hint="cube volume ls"
+        )
+    if len(nodes) > 1:
+        each = ", ".join(sorted(f"{name} ({node_id})" for node_id, name in nodes.items()))
+        raise invalid("lost_with", f"is required: {body.name} was lost with {each}")
+    return lost
 
 
 async def list_node_volumes(call: Call) -> Reply[NodeVolumes]:
@@ -84,9 +141,20 @@ async def remove_volume(call: Call) -> Reply[VolumeRemoved]:
             "refused", f"volume {name} on {node.name} belongs to {claims[0]}{more}",
             hint=f"remove the job first: cube rm {owner} (this keeps the volume's data)",
         )  # fmt: skip
-    if not forwarding.is_here(call, node):
+    if forwarding.is_here(call, node):
+        reply = await _remove_here(call, node, name)
+    else:
         path = f"/v1/nodes/{node.id}/volumes/{quote(name, safe='')}"
-        return await forwarding.ask(call, node, path, "DELETE", doing=f"remove volume {name}")
+        reply = await forwarding.ask(call, node, path, "DELETE", doing=f"remove volume {name}")
+    is_recorded = any(one.node_id == node.id for one in records_named(call.state, name))
+    if is_recorded and reply.status == HTTPStatus.OK and not call.request.get(PASSED_ON):
+        # Without a leader the record stays, and only keeps a later job of that name on this node.
+        with contextlib.suppress(Unavailable, OutcomeUnknown):
+            await call.api.cluster.propose(RelocateVolume(name, node.id), actor=call.actor)
+    return reply
+
+
+async def _remove_here(call: Call, node: Node, name: str) -> Reply[VolumeRemoved]:
     try:
         is_gone = await call.api.cluster.local_tasks.remove_volume(name)
     except DriverFailed as failure:

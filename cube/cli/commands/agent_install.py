@@ -9,6 +9,7 @@ from typing import Any, TypeVar
 
 import click
 
+from cube.cli.confirm import confirm, yes_option
 from cube.cli.context import WithExamples
 from cube.cli.exits import OK
 
@@ -59,12 +60,15 @@ def install(join_token: str | None, token_file: str | None, user: str | None, **
 
 @click.command("uninstall", cls=WithExamples)
 @click.option("--stop-tasks", is_flag=True, help="Stop the tasks of this host, too.")
-def uninstall(stop_tasks: bool) -> int:
+@yes_option
+def uninstall(stop_tasks: bool, yes: bool) -> int:
     """Remove the agent's service from this host.
 
     Its tasks keep running, unless --stop-tasks is given. The configuration and the data directory stay.
     """
     from cube.cli.install import service
 
+    if stop_tasks:
+        confirm("remove the agent's service and stop all tasks of this host", yes=yes)
     service.uninstall(stop_tasks=stop_tasks)
     return OK

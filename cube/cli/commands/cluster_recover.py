@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import contextlib
-import sys
 from collections.abc import Iterator
 from pathlib import Path
 from typing import TYPE_CHECKING
@@ -11,6 +10,7 @@ from typing import TYPE_CHECKING
 import click
 import msgspec
 
+from cube.cli.confirm import confirm, yes_option
 from cube.cli.context import Settings, command
 from cube.cli.exits import CONFLICT, FAILED, NOT_FOUND, USAGE, CommandError, clean
 from cube.cli.install.systemd import start_command
@@ -36,7 +36,7 @@ UNPROVED_SHOWN = 10  # entries; their number is always told
     metavar="A",
     help="New address of the survivor, if it has moved.",
 )
-@click.option("-y", "--yes", is_flag=True, help="Do not ask for confirmation.")
+@yes_option
 def recover(settings: Settings, data_dir: str, advertise: str | None, yes: bool) -> None:
     """Recover the cluster from one survivor after a majority of the voters is permanently lost.
 
@@ -63,7 +63,11 @@ def recover(settings: Settings, data_dir: str, advertise: str | None, yes: bool)
                 hint=start_command(data_dir),
             )  # fmt: skip
         _show(findings)
-        _confirm(findings, yes=yes)
+        confirm(
+            f"make {findings.node or findings.raft_address} the only voter of a recovered cluster",
+            yes=yes,
+            hint=f"cube cluster recover --data-dir {findings.data_dir} --yes",
+        )
         with _writing(data_dir):
             copy = found.carry_out()
             if advertise:
@@ -175,16 +179,3 @@ def _show(findings: Findings) -> None:
 
 def _entries(count: int) -> str:
     return "no entries" if count == 0 else "1 entry" if count == 1 else f"{count} entries"
-
-
-def _confirm(findings: Findings, *, yes: bool) -> None:
-    if yes:
-        return
-    if not sys.stdin.isatty():
-        raise CommandError(
-            USAGE, "confirmation required, and there is no terminal to ask on",
-            hint=f"cube cluster recover --data-dir {findings.data_dir} --yes",
-        )  # fmt: skip
-    here = findings.node or findings.raft_address
-    if not click.confirm(f"\nMake {here} the only voter of a recovered cluster?", err=True):
-        raise CommandError(FAILED, "nothing was changed")

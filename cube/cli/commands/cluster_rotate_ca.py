@@ -2,13 +2,13 @@
 
 from __future__ import annotations
 
-import sys
 import time
 
 import click
 
+from cube.cli.confirm import confirm, yes_option
 from cube.cli.context import Settings, command
-from cube.cli.exits import FAILED, INTERRUPTED, TIMED_OUT, CommandError, clean
+from cube.cli.exits import INTERRUPTED, TIMED_OUT, CommandError, clean
 from cube.cli.output import answer, note
 from cube.client.client import Client
 from cube.client.errors import ApiProblem, NoAgent
@@ -31,18 +31,15 @@ _PHASES = tuple(_DONE)
 
 @command("rotate-ca")
 @click.option("--reason", default="", help="Reason, shown to others.")
-@click.option("-y", "--yes", is_flag=True, help="Do not ask for confirmation.")
+@yes_option
 @click.option("--detach", is_flag=True, help="Return immediately.")
 def rotate_ca(settings: Settings, reason: str, yes: bool, detach: bool) -> None:
     """Replace the cluster's CA, and the key that encrypts its secrets. Nodes that were removed cannot come
     back with what is on their disks. Tasks and agents keep running. Shows the progress; if a rotation is
     already under way, shows that one."""
-    if not yes and sys.stdin.isatty() and not settings.client.ca().phase:
-        names = ", ".join(clean(node.name) for node in settings.client.nodes())
-        if not click.confirm(
-            f"Replace the CA{settings.at_cluster}, and give the new keys to {names}?", err=True
-        ):
-            raise CommandError(FAILED, "nothing was changed")
+    if not yes and not settings.client.ca().phase:
+        names = ", ".join(node.name for node in settings.client.nodes())
+        confirm(f"replace the CA{settings.at_cluster}, and give the new keys to {names}", yes=yes)
     rotate(settings, reason, detach=detach)
 
 

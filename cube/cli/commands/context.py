@@ -8,6 +8,7 @@ from pathlib import Path
 
 import click
 
+from cube.cli.confirm import confirm, yes_option
 from cube.cli.context import Settings, command, group
 from cube.cli.exits import FAILED, NOT_FOUND, CommandError
 from cube.cli.output import note, out, table
@@ -79,10 +80,12 @@ def note_variables() -> None:
 
 @command("rm")
 @click.argument("name", metavar="NAME")
-def context_rm(settings: Settings, name: str) -> None:
+@yes_option
+def context_rm(settings: Settings, name: str, yes: bool) -> None:
     """Delete a context: this machine's copy of address, CA and token. The token stays valid."""
     contexts = Contexts(os.environ)
     _ = _known(contexts, name)
+    confirm(f"delete context {name} with this machine's copy of its token", yes=yes)
     try:
         contexts.remove(name)
     except OSError as error:

@@ -21,12 +21,14 @@ from pathlib import Path
 import click
 import msgspec
 
+from cube.cli.confirm import confirm, yes_option
 from cube.cli.context import Settings, command
 from cube.cli.exits import FAILED, NOT_FOUND, USAGE, CommandError, clean
 from cube.cli.files.archives import ArchiveRefused, Counts, pack, unpack
+from cube.cli.files.task_files import capture, run_order
 from cube.cli.output import note
 from cube.client.client import Client
-from cube.model.sessions import NOT_EXECUTABLE, ExecOrder, FileOrder, FileOwner
+from cube.model.sessions import IS_NO_DIRECTORY, NOT_EXECUTABLE, ExecOrder, FileOrder, FileOwner
 from cube.model.sessions import NOT_FOUND as NO_COMMAND
 from cube.model.units import format_size, plural
 
@@ -42,7 +44,8 @@ class There(msgspec.Struct, frozen=True):
 @command("cp")
 @click.argument("source", metavar="TASK:PATH|LOCAL")
 @click.argument("target", metavar="LOCAL|TASK:PATH")
-def cp(settings: Settings, source: str, target: str) -> None:
+@yes_option
+def cp(settings: Settings, source: str, target: str, yes: bool) -> None:
     """Copy a file or directory out of a task, or into it. A PATH that is not absolute is below the
     task's working directory. Links that lead out of what is copied are left out."""
     one, other = _there(source), _there(target)
@@ -53,10 +56,10 @@ def cp(settings: Settings, source: str, target: str) -> None:
         )  # fmt: skip
     client = settings.client
     if one is not None:
-        counts = _from_task(client, one, Path(target))
+        counts = _from_task(client, one, Path(target), yes=yes)
     else:
         assert other is not None
-        counts = _to_task(client, Path(source), other)
+        counts = _to_task(client, Path(source), other, yes=yes)
     left_out = f", {counts.skipped} devices or sockets left out" if counts.skipped else ""
     note(f"{plural(counts.files, 'file')}, {format_size(counts.bytes)}{left_out}")
     if counts.links:
@@ -75,7 +78,7 @@ def _there(text: str) -> There | None:
     return There(task, path or ".")
 
 
-def _from_task(client: Client, there: There, target: Path) -> Counts:
+def _from_task(client: Client, there: There, target: Path, *, yes: bool) -> Counts:
     path = there.path.rstrip("/") or "/"
     base = posixpath.basename(path)
     is_whole_directory = base in ("", ".", "..")
@@ -88,6 +91,11 @@ def _from_task(client: Client, there: There, target: Path) -> Counts:
             into, name = target, ""
     if not into.is_dir():
         raise CommandError(NOT_FOUND, f"no local directory {into}")
+    if (into / name).is_dir():
+        if any((into / name).iterdir()):
+            confirm(f"overwrite files of the same names in {into / name}", yes=yes)
+    elif os.path.lexists(into / name):
+        confirm(f"overwrite {into / name}", yes=yes)
     argv = ("tar", "-cf", "-", "-C", directory, "." if is_whole_directory else f"./{base}")
     asked = posixpath.join(path, ".") if is_whole_directory else path
     order = ExecOrder(argv=argv, files=FileOrder(action="get", path=asked))
@@ -101,16 +109,22 @@ def _from_task(client: Client, there: There, target: Path) -> Counts:
     return _converse(client, there, order, None, write, work, lambda: os.close(write))
 
 
-def _to_task(client: Client, source: Path, there: There) -> Counts:
+def _to_task(client: Client, source: Path, there: There, *, yes: bool) -> Counts:
     if not os.path.lexists(source):
         raise CommandError(NOT_FOUND, f"no local file {source}")
     path = there.path
-    is_directory, owner = _look(client, there)
+    found, owner = _look(client, there)
     own = source.name or source.resolve().name
-    if is_directory or path.endswith("/"):
+    if found == 0 or path.endswith("/"):
         directory, name = path, own
     else:
         directory, name = posixpath.dirname(path) or ".", posixpath.basename(path)
+    written = There(there.task, posixpath.join(directory, name))
+    if not yes and found == 0:
+        found, _ = _look(client, written)
+    if found in (0, IS_NO_DIRECTORY):
+        what = "files of the same names in " if found == 0 else ""
+        confirm(f"overwrite {what}{written.task}:{written.path}", yes=yes)
     argv = ("tar", "-xof", "-", "-C", directory)
     order = ExecOrder(argv=argv, files=FileOrder(action="put", path=directory))
     read, write = os.pipe()
@@ -122,31 +136,19 @@ def _to_task(client: Client, source: Path, there: There) -> Counts:
     return _converse(client, there, order, read, None, work, lambda: os.close(read))
 
 
-def _look(client: Client, there: There) -> tuple[bool, FileOwner]:
-    """Whether the path is a directory there, and who should own what is put into it."""
+def _look(client: Client, there: There) -> tuple[int | None, FileOwner]:
+    """Return the kind of a path in the task, and the owner that new files in it should get.
+
+    The kind is 0 for a directory, IS_NO_DIRECTORY for another file, and anything else if there is none.
+    """
     look = FileOrder(action="look", path=there.path)
-    order = ExecOrder(argv=("test", "-d", there.path), files=look)
-    read, write = os.pipe()
-    said: list[bytes] = []
-
-    def listen() -> None:
-        with open(read, "rb") as pipe:  # closed to who says more
-            said.append(pipe.read(SAID_BYTES_MAX))
-
-    listener = threading.Thread(target=listen, daemon=True)
-    listener.start()
-    code: int | None = None
-    try:
-        code = _run(client, there, order, None, write)
-    except BrokenPipeError:
-        pass  # no `test` says so much
-    finally:
-        os.close(write)
-        listener.join()
+    script = f'test -d "$1" || {{ test -e "$1" && exit {IS_NO_DIRECTORY}; }}'
+    order = ExecOrder(argv=("sh", "-c", script, "sh", there.path), files=look)
+    code, output = capture(client, there.task, order, SAID_BYTES_MAX)
     owner = FileOwner()
     with contextlib.suppress(msgspec.MsgspecError):  # without an engine nothing is said
-        owner = msgspec.json.decode(said[0], type=FileOwner)
-    return code == 0, owner
+        owner = msgspec.json.decode(output, type=FileOwner)
+    return code, owner
 
 
 def _converse(
@@ -168,7 +170,8 @@ def _converse(
     half.start()
     code: int | None = None
     try:
-        code = _run(client, there, order, stdin, stdout)
+        with _complaints() as complaints:
+            code = run_order(client, there.task, order, stdin, stdout, complaints)
     except BrokenPipeError:
         pass  # our half has given up, and says why
     finally:
@@ -193,22 +196,6 @@ def _tar_failed(there: There, code: int | None) -> CommandError:
             hint="the engine copies what is in the image, on volumes and on binds, not /proc and tmpfs",
         )  # fmt: skip
     return CommandError(FAILED, f"tar in {there.task} ended with code {code}; see its output above")
-
-
-def _run(
-    client: Client, there: There, order: ExecOrder, stdin: int | None, stdout: int | None
-) -> int | None:
-    conversation = client.exec(there.task, order)
-    nothing = os.open(os.devnull, os.O_RDWR)
-    wake, unused = os.pipe()
-    try:
-        with _complaints() as complaints:
-            outs = {1: nothing if stdout is None else stdout, 2: complaints}
-            return conversation.run(stdin, outs, wake, lambda: None).exit_code
-    finally:
-        conversation.close()
-        for fd in (nothing, wake, unused):
-            os.close(fd)
 
 
 @contextlib.contextmanager

@@ -8,6 +8,7 @@ import click
 
 from cube.cli.commands.run import follow
 from cube.cli.commands.task import restart_task
+from cube.cli.confirm import confirm, yes_option
 from cube.cli.context import Settings, command, group
 from cube.cli.exits import FAILED, TIMED_OUT, CommandError, clean
 from cube.cli.job_state import version_number
@@ -16,6 +17,8 @@ from cube.cli.output import Style, age, answer, listing, note, out, raw, table
 from cube.cli.waiting.failures import last_output, logs_command, why_failed
 from cube.cli.waiting.rollout import POLL_S
 from cube.cli.waiting.watching import keep_watching
+from cube.client.client import Client
+from cube.model.stored import FROM_FILES
 from cube.model.views.jobs import DeploymentView
 
 OVER = ("successful", "failed", "rolled_back")
@@ -43,15 +46,41 @@ def restart(settings: Settings, name: str, detach: bool) -> None:
 @click.argument("job_name", metavar="JOB")
 @click.argument("version", required=False, metavar="[VERSION]")
 @click.option("--detach", is_flag=True, help="Return immediately.")
-def rollback(settings: Settings, job_name: str, version: str | None, detach: bool) -> None:
+@yes_option
+def rollback(
+    settings: Settings, job_name: str, version: str | None, detach: bool, yes: bool
+) -> None:
     """Go back to an older version of a job: the last that was healthy, or VERSION. It becomes a new
     version."""
     number = None if version is None else version_number(version, job_name)
     client = settings.client
+    if not yes and (undone := _undone_rotations(client, job_name, number)):
+        confirm(f"roll back job {job_name}{settings.at_cluster}", undone, yes=yes)
     began = time.monotonic()
     changed = client.roll_back(job_name, number)
     verb = "is a copy of " + ("an older version" if number is None else f"v{number}")
     follow(settings, client, changed, verb, began=began, detach=detach)
+
+
+def _undone_rotations(client: Client, job: str, number: int | None) -> list[str]:
+    """Return a sentence for each manually set secret that a rollback would replace by an older value."""
+    *older, newest = sorted(client.versions(job), key=lambda one: one.version)
+    if number is None:  # the same choice as in cube.statemachine.jobs.roll_back
+        candidates = [one for one in older if one.stable] or older
+    else:
+        candidates = [one for one in older if one.version == number]
+    if not candidates:
+        return []  # the API explains
+    target, found = candidates[-1], []
+    for secret in client.stored("secret"):
+        key = f"secret/{secret.name}"
+        is_undone = 0 < target.uses.get(key, 0) < newest.uses.get(key, 0)
+        if is_undone and secret.origin != FROM_FILES:
+            found.append(
+                f"secret {secret.name} was changed manually since v{target.version}, and the tasks would "
+                "get its old value back"
+            )
+    return found
 
 
 @group("deployment")

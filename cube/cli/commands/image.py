@@ -2,12 +2,12 @@
 
 from __future__ import annotations
 
-import sys
 from collections.abc import Sequence
 from pathlib import Path
 
 import click
 
+from cube.cli.confirm import confirm, yes_option
 from cube.cli.context import Settings, command, group
 from cube.cli.exits import FAILED, USAGE, CommandError, clean
 from cube.cli.output import age, answer, note, out, raw, table
@@ -112,13 +112,16 @@ def _user(user: ImageUserView) -> str:
 
 @command("rm")
 @click.argument("names", nargs=-1, required=True, metavar="NAME[:TAG|@DIGEST]...")
-@click.option("-y", "--yes", is_flag=True, help="Do not ask for confirmation.")
+@yes_option
 def image_rm(settings: Settings, names: tuple[str, ...], yes: bool) -> None:
     """Remove images that no job needs: a tag, or without one all images of that name."""
     client = settings.client
     failed: list[ApiProblem] = []
-    for name in names:
-        for one in [name] if split(name)[1] else _all_of(settings, client, name, yes=yes):
+    wanted = {name: [name] if split(name)[1] else _all_of(client, name) for name in names}
+    each = [name if split(name)[1] else f"all images of {name}" for name in names]
+    confirm(f"remove {', '.join(each)}{settings.at_cluster}", yes=yes)
+    for name, images in wanted.items():
+        for one in images:
             try:
                 answer(settings, client.remove_image(one))
             except ApiProblem as problem:
@@ -135,13 +138,8 @@ def image_rm(settings: Settings, names: tuple[str, ...], yes: bool) -> None:
     note("next: cube image ls")
 
 
-def _all_of(settings: Settings, client: Client, name: str, *, yes: bool) -> list[str]:
-    images = client.image(name).images
-    if not yes and sys.stdin.isatty():
-        question = f"Remove {plural(len(images), 'image')} of {name}{settings.at_cluster}?"
-        if not click.confirm(question, err=True):
-            raise CommandError(FAILED, "nothing was removed")
-    return [f"{name}@{short(one.digest)}" for one in images]
+def _all_of(client: Client, name: str) -> list[str]:
+    return [f"{name}@{short(one.digest)}" for one in client.image(name).images]
 
 
 def _names(one: ImageView) -> list[str]:

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import json
 import re
-import sys
 import time
 from collections.abc import Mapping, Sequence
 
@@ -13,8 +12,9 @@ import click
 from cube.cli.commands.job_init import job_init
 from cube.cli.commands.job_runs import job_runs, job_trigger
 from cube.cli.commands.run import follow
+from cube.cli.confirm import confirm, yes_option
 from cube.cli.context import Settings, command, group
-from cube.cli.exits import FAILED, TIMED_OUT, USAGE, CommandError
+from cube.cli.exits import TIMED_OUT, USAGE, CommandError
 from cube.cli.files.job_files import job_files, named, read_spec
 from cube.cli.job_state import stop_s
 from cube.cli.names import find_group, job_or_task, names_group
@@ -132,19 +132,14 @@ def start(settings: Settings, job_name: str, detach: bool) -> None:
 
 @command("rm")
 @click.argument("job_name", metavar="JOB")
-@click.option("-y", "--yes", is_flag=True, help="Do not ask for confirmation.")
+@yes_option
 @click.option("--detach", is_flag=True, help="Return immediately.")
 def rm(settings: Settings, job_name: str, yes: bool, detach: bool) -> None:
     """Remove a job with its versions and history, and wait until its tasks have stopped."""
     client = settings.client
     found = client.job(job_name)
-    if not yes and sys.stdin.isatty():
-        running = sum(group.running for group in found.groups.values())
-        if not click.confirm(
-            f"Remove job {job_name}{settings.at_cluster} and stop its {plural(running, 'running task')}?",
-            err=True,
-        ):
-            raise CommandError(FAILED, "nothing was changed")
+    running = plural(sum(group.running for group in found.groups.values()), "running task")
+    confirm(f"remove job {job_name}{settings.at_cluster} and stop its {running}", yes=yes)
     left = volumes_left(client.volumes(), job_name)
     answer(settings, client.delete_job(job_name))
     note(f"removed job {job_name}{left}")
@@ -154,8 +149,10 @@ def rm(settings: Settings, job_name: str, yes: bool, detach: bool) -> None:
 
 
 def volumes_left(volumes: Sequence[VolumeView], job: str) -> str:
-    """Where the data of a job is that is removed: if it runs again, nothing ties it to these nodes."""
-    places = sorted({f"{one.name} on {one.node_name}" for one in volumes if one.job == job})
+    """Return a note on where the data of a removed job stays, or ""."""
+    places = sorted(
+        {f"{one.name} on {one.node_name}" for one in volumes if one.job == job and not one.lost}
+    )
     return f"; its data stays: {listed(places, VOLUMES_SHOWN_MAX)}" if places else ""
 
 
@@ -250,9 +247,10 @@ def job_validate(
     filenames: tuple[str, ...],
     format_: str | None,
     profiles: tuple[str, ...],
+    project: str | None,
 ) -> None:
     """Check a job file or compose file and report all errors. Works without an agent."""
-    files = named(words, filenames, format_, profiles, "job validate")
+    files = named(words, filenames, format_, profiles, "job validate", project)
     spec = read_spec(files)
     if settings.output == "json":
         raw(json.dumps({"valid": True, "name": spec.name, "groups": sorted(spec.groups)}).encode())
@@ -271,9 +269,10 @@ def job_convert(
     filenames: tuple[str, ...],
     format_: str | None,
     profiles: tuple[str, ...],
+    project: str | None,
 ) -> None:
     """Print compose files, or a job in JSON, as a job file. Works without an agent."""
-    spec = read_spec(named(words, filenames, format_, profiles, "job convert"))
+    spec = read_spec(named(words, filenames, format_, profiles, "job convert", project))
     if settings.output == "json":
         from cube.model.jobfile.render import render
 

@@ -8,6 +8,7 @@ import sys
 import click
 
 from cube.cli.commands.context import note_variables
+from cube.cli.confirm import confirm, yes_option
 from cube.cli.context import Settings, command
 from cube.cli.exits import CONFLICT, FAILED, FORBIDDEN, USAGE, CommandError, clean
 from cube.cli.output import note
@@ -28,7 +29,8 @@ from cube.model.units import plural
     "--fingerprint", "expected", metavar="SHA256",
     help="Expected fingerprint of the cluster's CA, in place of the question.",
 )  # fmt: skip
-def login(settings: Settings, host: str, expected: str | None) -> None:
+@yes_option
+def login(settings: Settings, host: str, expected: str | None, yes: bool) -> None:
     """Keep a cluster's address, CA and token, and use it from now on.
 
     Any node will do as HOST; the others are learned. The token is asked for, or comes from --token,
@@ -55,7 +57,7 @@ def login(settings: Settings, host: str, expected: str | None) -> None:
         )  # fmt: skip
     contexts = Contexts(os.environ)
     try:
-        context = _keep(contexts, found.address, found.ca_pem, token, settings.context)
+        context = _keep(contexts, found.address, found.ca_pem, token, settings.context, yes=yes)
     except OSError as error:
         where = error.filename or contexts.directory
         raise CommandError(FAILED, f"cannot write {where}: {error.strerror}") from None
@@ -93,7 +95,9 @@ def _check_ca(address: str, ca_pem: str, expected: str | None) -> None:
         raise CommandError(FAILED, "nothing was kept, and nothing was sent to it")
 
 
-def _keep(contexts: Contexts, address: str, ca_pem: str, token: str, name: str | None) -> Context:
+def _keep(
+    contexts: Contexts, address: str, ca_pem: str, token: str, name: str | None, *, yes: bool
+) -> Context:
     """Raises OSError, CommandError, ClientError."""
     import tempfile
 
@@ -122,6 +126,13 @@ def _keep(contexts: Contexts, address: str, ca_pem: str, token: str, name: str |
                 context = with_nodes(context, client)
             except ClientError as error:
                 note(f"the cluster's other nodes are not known yet: {clean(str(error))}")
+    known = contexts.get(chosen)
+    if known is not None and known.cluster_id != context.cluster_id:
+        loss = (
+            f"it belongs to another cluster, at {known.addresses[0]}, whose token would be deleted"
+        )
+        hint = "another name for --context, or the same command with --yes"
+        confirm(f"replace context {chosen}", [loss], yes=yes, hint=hint)
     contexts.save(context, ca_pem, token)
     contexts.use(chosen)
     return context

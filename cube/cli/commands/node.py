@@ -2,18 +2,18 @@
 
 from __future__ import annotations
 
-import sys
-
 import click
 
 from cube.cli.commands.node_drain import node_drain, node_undrain
 from cube.cli.commands.node_gc import node_gc
+from cube.cli.confirm import confirm, yes_option
 from cube.cli.context import Settings, command, group
 from cube.cli.exits import FAILED, USAGE, CommandError, clean
 from cube.cli.output import Style, age, answer, listing, note, out, raw, table
 from cube.client.client import Client
 from cube.model.launch import DISK_FACT, DISK_SHORT
-from cube.model.units import format_size, plural
+from cube.model.levels import KEPT_DATA
+from cube.model.units import format_size, listed, plural
 from cube.model.views.nodes import NodeView
 
 VOLUMES_NAMED_MAX = 5
@@ -169,23 +169,27 @@ def node_label(settings: Settings, name: str, labels: tuple[str, ...]) -> None:
     "--compromised", is_flag=True,
     help="Its disk may be in the wrong hands: also replace the cluster's CA and keys.",
 )  # fmt: skip
-@click.option(
-    "-y", "--yes", is_flag=True, help="Do not ask for confirmation, even if volumes are lost."
-)
+@yes_option
 @click.option("--detach", is_flag=True, help="Return immediately.")
 def node_rm(settings: Settings, name: str, compromised: bool, yes: bool, detach: bool) -> None:
-    """Remove a node that is down permanently. Tasks with volumes there start elsewhere, with empty
-    ones."""
+    """Remove a node that is down permanently. Tasks with volumes there wait for `cube volume
+    recover`."""
     from cube.cli.commands.cluster_rotate_ca import exposed, rotate_after_theft
 
     client = settings.client
-    _give_up_volumes(client, client.node(name), yes=yes)
-    advice = exposed(client, client.node(name).id) if compromised else []
+    found = client.node(name)
+    losses = _losses(client, found)
+    consequences = [*losses, *(["the cluster's CA and keys are replaced"] if compromised else [])]
+    if consequences and found.status in ("down", "left"):  # the API refuses to remove other nodes
+        confirm(f"remove node {found.name}{settings.at_cluster}", consequences, yes=yes)
+    advice = exposed(client, found.id) if compromised else []
     changed = client.remove_node(name)
     answer(settings, changed)
     if not changed.changed:
         raise CommandError(FAILED, f"{name} was not removed")
     note(f"removed {changed.name}{settings.at_cluster}")
+    for line in losses if yes else ():
+        note(line)
     if not compromised:
         if client.scheme == "https":
             note(
@@ -198,23 +202,20 @@ def node_rm(settings: Settings, name: str, compromised: bool, yes: bool, detach:
     rotate_after_theft(settings, changed.name, detach=detach)
 
 
-def _give_up_volumes(client: Client, node: NodeView, *, yes: bool) -> None:
-    """Raises CommandError when the user would rather keep them."""
-    if node.status not in ("down", "left"):
-        return  # refused anyway
+def _losses(client: Client, node: NodeView) -> list[str]:
+    """Return sentences about the volumes that are lost with a node."""
     owners = [
         f"{one.name} of {one.job}.{one.group}.{one.slot}"
         for one in client.volumes()
-        if one.node_name == node.name
+        if one.node_id == node.id
     ]
     if not owners:
-        return
-    shown = ", ".join(owners[:VOLUMES_NAMED_MAX]) + (", …" if owners[VOLUMES_NAMED_MAX:] else "")
-    note(f"{plural(len(owners), 'volume')} on {node.name} will be lost: {shown}")
-    note("tasks that use them start on other nodes, with empty volumes")
-    question = f"Remove node {node.name}?"
-    if not yes and sys.stdin.isatty() and not click.confirm(question, err=True):
-        raise CommandError(FAILED, "nothing was removed")
+        return []
+    effect = "tasks that use them wait until you run cube volume recover"
+    if client.settings().feature_level < KEPT_DATA:
+        effect = "tasks that use them start on other nodes with empty volumes; cube stop JOB prevents that"
+    count = plural(len(owners), "volume")
+    return [f"this gives up {count} on {node.name}: {listed(owners, VOLUMES_NAMED_MAX)}", effect]
 
 
 for item in (

@@ -2,15 +2,15 @@
 
 from __future__ import annotations
 
-import sys
 import time
 from collections.abc import Iterable, Mapping, Sequence
 
 import click
 import msgspec
 
+from cube.cli.confirm import confirm
 from cube.cli.context import Settings, command
-from cube.cli.exits import FAILED, INTERRUPTED, TIMED_OUT, UNPLACED, CommandError, clean
+from cube.cli.exits import INTERRUPTED, TIMED_OUT, UNPLACED, CommandError, clean
 from cube.cli.job_state import ENDED, is_everywhere, rollout_of, serves, spec_of
 from cube.cli.output import answer, note
 from cube.cli.waiting.progress import Display, Lines
@@ -231,13 +231,11 @@ def node_drain(settings: Settings, name: str, deadline: str, yes: bool, detach: 
     client = settings.client
     lacking = displaced(client.plan_node(name, "drain", deadline))
     if lacking:
-        note(no_place(lacking))
-        if not yes and sys.stdin.isatty():
-            question = (
-                f"Drain {name} and stop {'that task' if len(lacking) == 1 else 'those tasks'}?"
-            )
-            if not click.confirm(question, err=True):
-                raise CommandError(FAILED, "nothing was changed", hint=f"cube plan drain {name}")
+        those = "that task" if len(lacking) == 1 else "those tasks"
+        hint = f"cube plan drain {name}\ncube node drain --yes {name}"
+        confirm(f"drain {name} and stop {those}", [no_place(lacking)], yes=yes, hint=hint)
+        if yes:
+            note(no_place(lacking))
     changed = client.drain(name, deadline)
     settings.report.change(changed)
     note(f"draining {changed.name}; cube node undrain {changed.name} cancels it")

@@ -8,13 +8,12 @@ from collections.abc import Callable, Sequence
 
 import click
 
-from cube.cli.commands.run_submission import Submission, loss_of
+from cube.cli.commands.run_submission import review, submission_of
 from cube.cli.context import Settings, command
 from cube.cli.exits import FAILED, OK, UNPLACED, USAGE, CommandError, clean
 from cube.cli.explanations import print_explanations
 from cube.cli.files.compose import words_of
 from cube.cli.files.job_files import JobFiles, job_files, named, read_job, unnamed
-from cube.cli.files.origin import origin_of
 from cube.cli.files.stored_values import plan_to_store
 from cube.cli.job_state import from_cluster
 from cube.cli.output import Style, answer, note, out, table
@@ -51,6 +50,7 @@ def plan(
     filenames: tuple[str, ...],
     format_: str | None,
     profiles: tuple[str, ...],
+    project: str | None,
     deadline: str,
 ) -> None:
     """Show what a job file would change and where its tasks would run, or which tasks would move if a
@@ -72,18 +72,24 @@ def plan(
             USAGE, told,
             hint=f"{unnamed('plan') or 'cube plan FILE'}\ncube plan drain NODE\ncube plan lose NODE",
         )  # fmt: skip
-    ctx.exit(_plan_job(settings, named(words, filenames, format_, profiles, "plan")))
+    ctx.exit(_plan_job(settings, named(words, filenames, format_, profiles, "plan", project)))
 
 
 def _plan_job(settings: Settings, files: JobFiles) -> int:
-    read = read_job(files)
-    stored = plan_to_store(settings.client, read.to_store)
-    found = settings.client.plan_job(read.data, read.content_type, stored)
-    origin = origin_of(files.names[0], is_compose=files.are_compose)
-    _, loss = loss_of(settings.client, Submission(read.data, read.content_type, "", origin))
-    if loss is not None and settings.output != "json":
-        for sentence in loss.sentences():
-            note(f"warning: {sentence}")
+    read = read_job(files, settings.client)
+    _, values, loss = review(
+        settings.client, submission_of(files, read, is_built=bool(read.builds))
+    )
+    found = settings.client.plan_job(read.data, read.content_type, plan_to_store(values))
+    warnings = [files.advice(warning) for warning in found.warnings]  # these are printed below
+    for sentence in () if loss is None else loss.sentences:
+        if sentence not in warnings:
+            note(clean(f"warning: {sentence}"))
+    if read.builds:
+        services = ", ".join(name for one in read.builds for name in one.services)
+        note(
+            f"not in this plan: cube run --build also replaces {services} if the image comes out different"
+        )
     options = "" if loss is None else "--yes "
     options += "--build " if read.builds else ""
     again = f"cube run {options}--check-version {found.version} {files.words()}"
@@ -183,6 +189,7 @@ def _print_title(found: JobPlanView) -> None:
 def _print_changes(
     style: Style, changes: Sequence[ChangeView], advice: Callable[[str], str]
 ) -> None:
+    changes = [part for change in changes for part in _by_mount(change)]
     paths = [advice(change.path) for change in changes]
     width = max(map(len, paths), default=0)
     for change, told in zip(changes, paths, strict=True):
@@ -194,6 +201,22 @@ def _print_changes(
             out(style.paint(f"  - {path}  {old}", "red"))
         else:
             out(style.paint(f"  ~ {path}  {old} → {new}", "yellow"))
+
+
+def _by_mount(change: ChangeView) -> list[ChangeView]:
+    """Split a change of a group's mounts into a line for each mount, because the list is too long."""
+    if not change.path.endswith(".mounts"):
+        return [change]
+    old, new = (value if isinstance(value, list) else [] for value in (change.old, change.new))
+
+    def shown(mount: dict[str, object]) -> str:
+        is_read_only = mount.get("read_only") and not mount.get("copy_to")
+        what = f"{mount.get('type')} {mount.get('source', '')}".rstrip()
+        return f"{mount.get('target')}: {what}{', read-only' if is_read_only else ''}"
+
+    removed = [ChangeView(change.path, shown(one), None) for one in old if one not in new]
+    added = [ChangeView(change.path, None, shown(one)) for one in new if one not in old]
+    return [*removed, *added] or [change]
 
 
 def _value(path: str, value: object) -> str:

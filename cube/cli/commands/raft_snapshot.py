@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING, Any, BinaryIO
 import click
 import msgspec
 
+from cube.cli.confirm import confirm
 from cube.cli.context import Settings, command, group
 from cube.cli.exits import CONFLICT, FAILED, NOT_FOUND, USAGE, CommandError
 from cube.cli.install.systemd import start_command
@@ -25,12 +26,13 @@ from cube.model.savedstate import (
     decode_head,
     head_bytes,
 )
-from cube.model.units import format_size, plural
+from cube.model.units import format_size, listed, plural
 
 if TYPE_CHECKING:
     from cube.agent.restoring import Saved
 
 READ_BYTES = 1 << 20
+VOLUMES_SHOWN_MAX = 5
 
 
 @group("snapshot")
@@ -40,8 +42,8 @@ def snapshot() -> None:
 
 @command("save")
 @click.argument("file", metavar="FILE")
-@click.option("--force", is_flag=True, help="Overwrite FILE if it exists.")
-def save(settings: Settings, file: str, force: bool) -> None:
+@click.option("-y", "--yes", "--force", "yes", is_flag=True, help="Overwrite FILE without asking.")
+def save(settings: Settings, file: str, yes: bool) -> None:
     """Save a snapshot of the cluster's state to FILE, through any node.
 
     Secrets in FILE are encrypted with the cluster key, which is not in FILE but in keys.json of every
@@ -50,10 +52,8 @@ def save(settings: Settings, file: str, force: bool) -> None:
     path = Path(file)
     if path.is_dir():
         raise CommandError(USAGE, f"{file} is a directory; name a file in it")
-    if path.exists() and not force:
-        raise CommandError(
-            CONFLICT, f"{file} already exists", hint=f"cube raft snapshot save {file} --force"
-        )
+    if os.path.lexists(path):
+        confirm(f"overwrite {file}", yes=yes, hint=f"cube raft snapshot save {file} --yes")
     partial = path.with_name(f".{path.name}.{os.getpid()}.partial")
     try:
         with _new_file(partial) as target:
@@ -184,6 +184,8 @@ def restore(
     of the state are encrypted with the cluster key, which FILE does not have: it is in keys.json of
     every node, so a copy of one is needed.
     """
+    from cube.model.volumeclaims import all_volumes
+
     saved = _read(file)
     raft_address, names = _places(config, {**places, "data_dir": data_dir, "insecure": insecure})
     given = "".join(f" --{name} {value}" for name, value in places.items() if value is not None)
@@ -204,6 +206,10 @@ def restore(
         "Never start nodes of the old cluster again with their old data: they would be a second"
         " cluster\nwith the same jobs. Delete their data directories first."
     )
+    if volumes := all_volumes(saved.state):
+        shown = listed(sorted({one.name for one in volumes}), VOLUMES_SHOWN_MAX)
+        note(f"a snapshot has no volumes, so the tasks that use {shown} wait")
+        note("once a node has the data: cube volume recover VOLUME --node NODE")
     if not insecure:
         _warn_of_loopback(raft_address, data_dir)
     note(f"next: {start_command(data_dir, given)}")

@@ -2,25 +2,23 @@
 
 from __future__ import annotations
 
+import functools
 import json
 import shlex
 import sys
 import time
 from collections.abc import Mapping, Sequence
-from typing import TYPE_CHECKING
 
 import click
 
 from cube.cli.answers import print_answers
 from cube.cli.commands.job_runs import next_run
 from cube.cli.commands.run_directory import run_here
-from cube.cli.commands.run_submission import Submission, ask, submit
+from cube.cli.commands.run_submission import Submission, ask, submission_of, submit
 from cube.cli.context import Settings, command
 from cube.cli.exits import INTERRUPTED, USAGE, CommandError
 from cube.cli.files.compose import in_its_words, words_of
-from cube.cli.files.job_files import FORMATS, job_files, named, read_job, unnamed
-from cube.cli.files.origin import origin_of
-from cube.cli.files.stored_values import store
+from cube.cli.files.job_files import FORMATS, JobFiles, ReadJob, job_files, named, read_job, unnamed
 from cube.cli.job_state import from_cluster
 from cube.cli.output import note, out, raw
 from cube.cli.waiting.rollout import Watch
@@ -29,9 +27,6 @@ from cube.client.client import Client
 from cube.client.errors import ApiProblem
 from cube.model.origin import COMMAND
 from cube.model.views.jobs import JobChanged
-
-if TYPE_CHECKING:
-    from cube.model.compose.preparation import ValueToStore
 
 
 @command("run", waits=True, context_settings={"ignore_unknown_options": False})
@@ -57,6 +52,7 @@ def run_command(
     filenames: tuple[str, ...],
     format_: str | None,
     profiles: tuple[str, ...],
+    project: str | None,
     is_built: bool,
     image: str | None,
     name: str | None,
@@ -75,11 +71,10 @@ def run_command(
     Without a file: cube run --image IMAGE [-- CMD...], or cube run -- CMD... for a process.
     """
     client = settings.client
-    format_made = made_of = directory = ""
-    to_store: tuple[ValueToStore, ...] = ()
+    directory, prepare = "", None
     before, after = files_and_command(words)
     if not before and not filenames:
-        _check_no_file(profiles, is_built=is_built)
+        _check_no_file(profiles, project, is_built=is_built)
         resources = {"memory": memory, "memory_max": memory_max, "cpu": cpu}
         new, directory = _without_file(client, image, after, name, count, publish, env, resources)
         again = "the same command with --yes"
@@ -91,35 +86,31 @@ def run_command(
             is_given=bool(image or name or publish or env or count != 1),
             has_resources=bool(memory or memory_max or cpu),
         )
-        files = named(before, filenames, format_, profiles, "run")
-        data, content_type, made_of, to_store, format_made, builds = read_job(files)
-        if builds or is_built:
-            from cube.cli.images.build import make_sure
-
-            make_sure(settings, files, builds, is_built=is_built)
-        if content_type == FORMATS["json"] and _is_book_task(data):
-            _run_book_task(settings, client, data)
+        files = named(before, filenames, format_, profiles, "run", project)
+        read = read_job(files, client)
+        if read.content_type == FORMATS["json"] and _is_book_task(read.data) and not is_built:
+            _run_book_task(settings, client, read.data)
             return
-        new = Submission(
-            data, content_type, format_made, origin_of(files.names[0], is_compose=files.are_compose)
-        )
+        new = submission_of(files, read, is_built=is_built)
+        if read.builds or is_built:
+            prepare = functools.partial(_provide_images, settings, files, read, is_built=is_built)
         again = f"cube run --yes {'--build ' if is_built else ''}{files.words()}"
-    began = time.monotonic()
     try:
-        changed = submit(
-            client,
-            new,
-            check_version,
-            None if yes else lambda loss: ask(loss, again),
-            lambda: store(client, made_of, to_store),
-        )
+        consent = None if yes else functools.partial(ask, again=again)
+        changed = submit(client, new, check_version, consent, prepare)
     except ApiProblem as problem:
-        if format_made:
+        if new.format_:
             problem.detail = in_its_words(problem.detail)
         raise
     if directory:
         note(directory)
-    follow(settings, client, changed, "submitted", began=began, detach=detach)
+    follow(settings, client, changed, "submitted", began=time.monotonic(), detach=detach)
+
+
+def _provide_images(settings: Settings, files: JobFiles, read: ReadJob, *, is_built: bool) -> None:
+    from cube.cli.images.build import make_sure
+
+    make_sure(settings, files, read.builds, is_built=is_built)
 
 
 WITHOUT_FILE = ("cube run --image IMAGE", "cube run -- CMD...", "cube job init > job.toml")
@@ -132,10 +123,12 @@ def files_and_command(words: tuple[str, ...]) -> tuple[tuple[str, ...], tuple[st
     return words[: len(words) - len(after)], tuple(after)
 
 
-def _check_no_file(profiles: Sequence[str], *, is_built: bool) -> None:
+def _check_no_file(profiles: Sequence[str], project: str | None, *, is_built: bool) -> None:
     """Raises CommandError for options that only files take."""
     if profiles:
         raise CommandError(USAGE, "--profile requires a compose file")
+    if project is not None:
+        raise CommandError(USAGE, "--project requires a compose file", hint="--name NAME")
     if is_built:
         hint = unnamed("run --build") or "cube run --build compose.yaml"
         raise CommandError(USAGE, "--build requires a compose file", hint=hint)

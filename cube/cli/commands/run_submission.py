@@ -1,8 +1,7 @@
-"""Nothing running is replaced by accident: what a run would take away is said before it is done.
+"""Find out what `cube run` would replace, and ask before it does.
 
-The command line asks, not the API: a client that sends a job means it. The version that was looked at
-goes along (`If-Match`), so the user's answer holds for what they saw. Cost: one more request for each
-`cube run`.
+The command line asks, not the API: a client that sends a job means it. The versions that were looked at are
+sent along (`If-Match`), so the user's answer holds only for what they saw.
 """
 
 from __future__ import annotations
@@ -10,20 +9,25 @@ from __future__ import annotations
 import functools
 import re
 import sys
-from collections.abc import Callable, Mapping
-from typing import NamedTuple
+from collections.abc import Callable, Mapping, Sequence
+from typing import TYPE_CHECKING, Any, NamedTuple
 
-import click
-
-from cube.cli.exits import FAILED, USAGE, CommandError, clean
-from cube.cli.files.job_files import FORMATS
+from cube.cli.confirm import confirm
+from cube.cli.exits import CONFLICT, CommandError
+from cube.cli.files.compose import words_of
+from cube.cli.files.job_files import FORMATS, JobFiles, ReadJob
+from cube.cli.files.origin import origin_of
+from cube.cli.files.stored_values import PendingValue, compare, overwritten, store
 from cube.cli.job_state import spec_of
-from cube.cli.output import note
 from cube.client.client import Client
 from cube.client.errors import ApiProblem
 from cube.model.origin import is_elsewhere, told
 from cube.model.units import plural
 from cube.model.views.jobs import JobChanged, JobView
+
+if TYPE_CHECKING:
+    from cube.model.compose.preparation import ValueToStore
+    from cube.model.spec import JobSpec
 
 GROUPS_SHOWN = 3  # of those whose image may be meant
 LOOKS_MAX = 10  # others change the job each time between the look at it and the write
@@ -33,7 +37,8 @@ _FILE = re.compile(r"(?!-)(?=.*[A-Za-z])\S*[./]\S*")
 
 class Submission(NamedTuple):
     """What is about to be sent. `format_`, `origin`: as Client.submit takes them. `words`: of the command
-    line that it was made from, without its name; empty: from files. `is_named`: the user chose its name."""
+    line that it was made from, without its name; empty: from files. `is_named`: the user chose its name.
+    `to_store`: the values that come with it. `is_built`: its images are built anew."""
 
     data: bytes
     content_type: str
@@ -41,59 +46,103 @@ class Submission(NamedTuple):
     origin: str
     words: str = ""
     is_named: bool = True
+    to_store: tuple[ValueToStore, ...] = ()
+    is_built: bool = False
+
+
+def submission_of(files: JobFiles, read: ReadJob, *, is_built: bool) -> Submission:
+    origin = origin_of(files.names[0], is_compose=files.are_compose)
+    return Submission(
+        read.data,
+        read.content_type,
+        read.format_,
+        origin,
+        to_store=read.to_store,
+        is_built=is_built,
+    )
 
 
 class Loss(NamedTuple):
-    """What a submission would do to a job that is not meant, perhaps. `gone`: groups it does not have.
-    `program`: what the job runs, where this run was given no name and runs something else."""
+    """A change that needs confirmation. `instead` has commands that the user may have meant."""
 
-    job: JobView
-    gone: tuple[str, ...]
-    is_elsewhere: bool
-    program: str
-    new: Submission
-
-    def sentences(self) -> list[str]:
-        said = []
-        if self.is_elsewhere:
-            here = "this run comes from"
-            said.append(
-                f"v{self.job.version} came from {told(self.job.origin)}, {here} {told(self.new.origin)}"
-            )
-        if self.program:
-            said.append(f"it runs {self.program}, and this run has no name of its own")
-        if self.gone:
-            each = [
-                f"{name} ({plural(running, 'running task')})" if running else name
-                for name, running in ((one, self.job.groups[one].running) for one in self.gone)
-            ]
-            word = "group" if len(each) == 1 else "groups"
-            said.append(f"this run removes {word} {', '.join(each)}")
-        return [clean(sentence) for sentence in said]
+    action: str
+    sentences: tuple[str, ...]
+    instead: tuple[str, ...] = ()
 
 
-def loss_of(client: Client, new: Submission) -> tuple[int, Loss | None]:
-    """The version that the job is at (0: there is none), and what would be lost of it."""
+class Review(NamedTuple):
+    """`version` is the job's present one: 0 if there is no job, -1 if the submission is invalid."""
+
+    version: int
+    values: Sequence[PendingValue] = ()
+    loss: Loss | None = None
+
+
+def review(client: Client, new: Submission) -> Review:
+    """Compare a submission with what the cluster has. Nothing is changed."""
+    from cube.cli.files.volumes import copy_conflicts
+
     tree = _tree(new)
     name, groups = tree.get("name"), tree.get("groups")
     if not isinstance(name, str) or not isinstance(groups, dict):
-        return -1, None  # the API says what is wrong with it
+        return Review(-1)  # the API says what is wrong with it
+    values = compare(client, new.to_store)
+    sentences = overwritten(name, values)
     try:
-        found = client.job(name)
+        job = client.job(name)
     except ApiProblem as problem:
         if problem.status != 404:
             raise
-        return 0, None
-    if found.type == "batch" and found.status in ("completed", "failed"):
-        return found.version, None
+        if any(one.stored is not None for one in values) and (spec := _spec_of(tree)):
+            sentences += copy_conflicts(client, None, spec, values)  # a removed job's volumes
+        loss = Loss("replace these values", tuple(sentences))
+        return Review(0, values, loss if sentences else None)
+    old, spec = _spec_of(job.spec), _spec_of(tree)
+    is_same = spec is not None and spec == old and not any(one.is_changed for one in values)
+    mistaken = _other_job(job, new, tree, is_same=is_same and not new.is_built)
+    if old is not None and spec is not None:
+        sentences += [*_undone_changes(job, old, spec), *copy_conflicts(client, old, spec, values)]
+    if not mistaken and not sentences:
+        return Review(job.version, values)
+    instead = tuple(_instead(job, new)) if mistaken else ()
+    return Review(
+        job.version, values, Loss(f"replace job {name}", (*mistaken, *sentences), instead)
+    )
+
+
+def _other_job(
+    job: JobView, new: Submission, tree: Mapping[str, Any], *, is_same: bool
+) -> list[str]:
+    """Return the signs that the submission is not a new version of this job, but another job."""
+    if is_same or (job.type == "batch" and job.status in ("completed", "failed")):
+        return []
     gone = [
-        group for group, its in sorted(found.groups.items()) if group not in groups and its.count
+        name for name, its in sorted(job.groups.items()) if name not in tree["groups"] and its.count
     ]
-    is_other = is_elsewhere(found.origin, new.origin)
-    program = "" if new.is_named or gone else _other_program(found.spec, tree)
-    if not gone and ((not is_other and not program) or _is_same(tree, found)):
-        return found.version, None
-    return found.version, Loss(found, tuple(gone), is_other, program, new)
+    found = []
+    if is_elsewhere(job.origin, new.origin):
+        found.append(
+            f"v{job.version} came from {told(job.origin)}, this run comes from {told(new.origin)}"
+        )
+    if not new.is_named and not gone and (program := _other_program(job.spec, tree)):
+        found.append(f"it runs {program}, and this run has no name of its own")
+    if gone:
+        each = [
+            f"{name} ({plural(running, 'running task')})" if running else name
+            for name, running in ((one, job.groups[one].running) for one in gone)
+        ]
+        found.append(
+            f"this run removes {'group' if len(each) == 1 else 'groups'} {', '.join(each)}"
+        )
+    return found
+
+
+def _undone_changes(job: JobView, old: JobSpec, new: JobSpec) -> list[str]:
+    """Return the changes by `cube update` that would be undone, and storage that would be replaced."""
+    from cube.model.jobfile.update import taken_back
+    from cube.model.volumes import storage_changes
+
+    return [*map(words_of(job), taken_back(job.edits, old, new)), *storage_changes(old, new)]
 
 
 def _other_program(old: Mapping[str, object], new: Mapping[str, object]) -> str:
@@ -126,40 +175,32 @@ def _tree(new: Submission) -> Mapping[str, object]:
     return tree if isinstance(tree, dict) else {}
 
 
-def _is_same(tree: Mapping[str, object], found: JobView) -> bool:
-    """The very same job from another place replaces nothing."""
+def _spec_of(tree: Mapping[str, object]) -> JobSpec | None:
     from cube.model.errors import BadConfig
     from cube.model.jobfile.read import parse_tree
 
     try:
-        return parse_tree(tree) == parse_tree(found.spec)
+        return parse_tree(tree)
     except BadConfig:
-        return False
+        return None
 
 
 def ask(loss: Loss, again: str) -> None:
-    """Return when the user wants it. `again`: the command that does it without a question. Raises
-    CommandError."""
-    job = loss.job
-    if not sys.stdin.isatty():
-        hint = "\n".join([*_instead(loss), f"{again}    to replace it"])
-        what = f"job {job.name} exists, and there is no terminal to ask whether to replace it"
-        raise CommandError(USAGE, what, "\n".join(loss.sentences()), hint)
-    note(f"job {job.name} exists:")
-    for line in (*loss.sentences(), *_instead(loss)):
-        note(f"  {line}")
-    if not click.confirm(f"Replace job {job.name}?", err=True):
-        raise CommandError(FAILED, "nothing was changed")
+    """Return if the user agrees. `again` is the command that does not ask. Raises CommandError."""
+    hint = "\n".join([*loss.instead, f"{again}    to replace it"])
+    shown = loss.instead if sys.stdin.isatty() else ()
+    confirm(loss.action, [*loss.sentences, *shown], yes=False, hint=hint)
 
 
-def _instead(loss: Loss) -> list[str]:
-    """What was probably meant."""
-    job, words = loss.job, loss.new.words
+def _instead(job: JobView, new: Submission) -> list[str]:
+    """Return the commands that the user probably meant."""
+    words = new.words
     if not words:
-        if not loss.is_elsewhere:
+        if not is_elsewhere(job.origin, new.origin):
             return []
-        key = "name: NAME" if loss.new.format_ == "compose" else 'name = "NAME"'
-        return [f"{key} at the top of the file    to run it as another job"]
+        if new.format_ == "compose":
+            return ["the same command with --project NAME    to run it as another job"]
+        return ['name = "NAME" at the top of the file    to run it as another job']
     driver = "docker" if words.startswith("--image") else "process"
     fitting = [name for name in job.groups if spec_of(job, name).get("driver") == driver]
     only = len(job.groups) == 1
@@ -177,25 +218,38 @@ def submit(
     new: Submission,
     expected: int | None,
     consent: Callable[[Loss], None] | None,
-    prepare: Callable[[], None],
+    prepare: Callable[[], None] | None = None,
 ) -> JobChanged:
-    """`consent` is asked when something would be lost, and raises CommandError when the user does not want
-    it; None: he does. It is for the version that was looked at: with another one, it is asked again.
-    `prepare`: what has to be done before, once."""
-    prepare = functools.cache(prepare)
+    """Store the submission's values and submit it.
+
+    `consent` is called if something would be replaced, and raises CommandError if the user declines; pass
+    None not to ask. It is called again if the job or a value changes in the meantime. `prepare` is called
+    once, after the consent and before the first write.
+    """
+    prepare = functools.cache(prepare or (lambda: None))
 
     def look_and_write() -> JobChanged:
-        version = expected
-        if consent is not None:
-            found, loss = loss_of(client, new)
-            if loss is not None and expected in (None, found):
-                consent(loss)
-            if expected is None and found >= 0:
-                version = found
+        found = Review(-1) if consent is None else review(client, new)
+        if expected is not None and new.to_store:
+            _check_version(client, new, expected)
+        if consent is not None and found.loss is not None and expected in (None, found.version):
+            consent(found.loss)
         prepare()
+        if new.to_store:
+            store(client, str(_tree(new)["name"]), new.to_store, found.values)
+        version = found.version if expected is None and found.version >= 0 else expected
         return client.submit(new.data, new.content_type, version, new.format_, new.origin)
 
     return for_its_version(look_and_write, expected)
+
+
+def _check_version(client: Client, new: Submission, expected: int) -> None:
+    """Raise CommandError if the job is at another version, before any of its values is replaced."""
+    name = str(_tree(new)["name"])
+    present = next((job.version for job in client.jobs() if job.name == name), 0)
+    if present != expected:
+        what = f"job {name} is at version {present}, not {expected}"
+        raise CommandError(CONFLICT, what if present else f"there is no job {name}")
 
 
 def for_its_version(look_and_write: Callable[[], JobChanged], expected: int | None) -> JobChanged:

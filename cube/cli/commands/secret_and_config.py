@@ -7,6 +7,7 @@ from collections.abc import Callable
 
 import click
 
+from cube.cli.confirm import confirm, yes_option
 from cube.cli.context import Settings, command, group
 from cube.cli.exits import USAGE, CommandError, clean
 from cube.cli.output import age, answer, listing, note, out, raw, table, write
@@ -171,7 +172,10 @@ def config_versions(settings: Settings, name: str) -> None:
 def _rm_command(kind: str) -> click.Command:
     @command("rm")
     @click.argument("name")
-    def rm(settings: Settings, name: str) -> None:
+    @yes_option
+    def rm(settings: Settings, name: str, yes: bool) -> None:
+        if not settings.client.stored_one(kind, name).used_by:  # otherwise the API refuses
+            confirm(f"permanently delete {kind} {name}{settings.at_cluster}", yes=yes)
         removed = settings.client.remove_stored(kind, name)
         answer(settings, removed)
         note(f"removed {kind} {name}")

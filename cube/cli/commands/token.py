@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import click
 
+from cube.cli.confirm import confirm, yes_option
 from cube.cli.context import Settings, command, group
 from cube.cli.output import answer, listing, note, out, table
 
@@ -52,8 +53,10 @@ def token_ls(settings: Settings) -> None:
 
 @command("rm")
 @click.argument("id_", metavar="ID")
-def token_rm(settings: Settings, id_: str) -> None:
+@yes_option
+def token_rm(settings: Settings, id_: str, yes: bool) -> None:
     """Remove a token. It becomes invalid at once."""
+    confirm(f"permanently remove token {id_}{settings.at_cluster}", yes=yes)
     settings.client.remove_token(id_)
     note(f"removed token {id_}")
 

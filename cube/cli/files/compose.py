@@ -9,31 +9,40 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 
 from cube.cli.exits import USAGE, CommandError
+from cube.cli.files.origin import directory_of
 from cube.cli.output import note
 
 if TYPE_CHECKING:
+    from cube.client.client import Client
     from cube.model.compose.project import Composed
     from cube.model.compose.surroundings import LocalFiles
     from cube.model.views.jobs import JobView
 
 
 def read_compose(
-    named: Sequence[tuple[str, bytes]], profiles: tuple[str, ...] = (), *, tell_all: bool = False
+    named: Sequence[tuple[str, bytes]],
+    profiles: tuple[str, ...] = (),
+    project: str = "",
+    *,
+    tell_all: bool = False,
 ) -> Composed:
     """The job of compose files, each merged over those before it; what it does not do is told on stderr, in
     short unless `tell_all`.
     Paths in all of them are relative to the first one's directory. Raises CommandError."""
     from cube.cli.files.mounted_files import files_at
     from cube.model.compose.assemble import ComposeFile
-    from cube.model.compose.project import FILES_MAX, Composed, parse_project
+    from cube.model.compose.project import FILES_MAX, PROJECT_VARIABLE, Composed, parse_project
     from cube.model.compose.surroundings import Surroundings
     from cube.model.errors import BadConfig
 
     first = named[0][0]
-    directory = (Path.cwd() if first == "-" else Path(first).resolve().parent).absolute()
+    directory = directory_of(first)
+    variables = {**os.environ, PROJECT_VARIABLE: project} if project else dict(os.environ)
     composed = tuple(
         ComposeFile(
-            data, file, "" if file == "-" else os.path.relpath(Path(file).resolve(), directory)
+            data,
+            file,
+            "" if file == "-" else os.path.relpath(directory_of(file) / Path(file).name, directory),
         )
         for file, data in named
     )
@@ -47,7 +56,7 @@ def read_compose(
                 directory=str(directory),
                 home=str(Path.home()),
                 project=directory.name,
-                variables=dict(os.environ),
+                variables=variables,
                 files=files,
                 mounted=mounted,
                 profiles=profiles,
@@ -66,6 +75,16 @@ def read_compose(
         over = "".join(f", and over it {file}," for file, _ in named[1:])
         raise CommandError(USAGE, f"{first}{over} has errors", problems, HINT) from None
     raise AssertionError(f"{first} includes files endlessly")
+
+
+def with_existing_volumes(client: Client, composed: Composed) -> Composed:
+    """Return the job with the older names of those volumes that the cluster has under such a name."""
+    if not composed.former_volumes:
+        return composed
+    from cube.cli.files.volumes import volume_names
+    from cube.model.compose.project import keep_volume_names
+
+    return keep_volume_names(composed, volume_names(client, composed.spec.name))
 
 
 HINT = "docs/compose.md lists every key and what becomes of it"
@@ -136,6 +155,8 @@ def in_its_words(text: str, services: Mapping[str, str] = {}) -> str:
         name = services.get(found[1], found[1])
         if found[2] is None:
             return f"services.{name}"
+        if found[2].startswith("env."):
+            return f"services.{name}.environment{found[2].removeprefix('env')}"
         for key, own in _KEYS.items():
             if found[2] == key or found[2].startswith((f"{key}.", f"{key}[")):
                 return f"services.{name}.{own}"

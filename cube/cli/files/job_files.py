@@ -17,6 +17,7 @@ from cube.cli.exits import NOT_FOUND, USAGE, CommandError
 from cube.cli.output import note
 
 if TYPE_CHECKING:
+    from cube.client.client import Client
     from cube.model.compose.preparation import Build, ValueToStore
     from cube.model.spec import JobSpec
 
@@ -29,6 +30,7 @@ FILES_SHOWN = 5
 _IMAGE = re.compile(
     r"[a-z0-9][a-z0-9._-]*(:\d+)?(/[a-z0-9][a-z0-9._-]*)*(:[\w.-]+)?(@sha256:[0-9a-f]+)?"
 )
+_PROJECT = re.compile(r"[a-z0-9][a-z0-9_-]*")  # as Docker Compose requires
 _BY_SUFFIX = {".toml": "toml", ".json": "json", ".yaml": "compose", ".yml": "compose"}
 # As Docker Compose looks for them where no file is named; here they are only told.
 _COMPOSE_NAMES = ("compose.yaml", "compose.yml", "docker-compose.yaml", "docker-compose.yml")
@@ -40,6 +42,7 @@ class JobFiles(NamedTuple):
     names: tuple[str, ...]
     format_: str | None = None
     profiles: tuple[str, ...] = ()
+    project: str = ""
 
     @property
     def are_compose(self) -> bool:
@@ -57,6 +60,7 @@ class JobFiles(NamedTuple):
     def words(self) -> str:
         """As they are written on a command line."""
         options = ["--format", self.format_] if self.format_ else []
+        options += ["--project", self.project] if self.project else []
         for profile in self.profiles:
             options += ["--profile", profile]
         if len(self.names) == 1:
@@ -67,8 +71,10 @@ class JobFiles(NamedTuple):
 
 
 def job_files(function: Callable[..., Any]) -> Callable[..., Any]:
-    """Decorator: the options `filenames`, `format_` and `profiles`."""
+    """Add the options `filenames`, `format_`, `profiles` and `project` to a command."""
     for option in (
+        click.option("--project", "--project-name", "project", metavar="NAME",
+                     help="Name of the job, in place of the one that the compose file has."),
         click.option("--profile", "profiles", multiple=True, metavar="NAME",
                      help="Activate a profile of a compose file. Can be repeated."),
         click.option("--format", "format_", type=click.Choice(list(FORMATS)),
@@ -86,6 +92,7 @@ def named(
     format_: str | None,
     profiles: tuple[str, ...],
     verb: str,
+    project: str | None = None,
 ) -> JobFiles:
     """What FILE and -f name together: at least one file. Raises CommandError."""
     if (words and filenames) or len(words) > 1:
@@ -108,7 +115,10 @@ def named(
         if not profile.strip() or "," in profile:
             hint = "--profile a --profile b"
             raise CommandError(USAGE, f"--profile takes one profile, not {profile!r}", hint=hint)
-    return JobFiles(tuple(names), format_, profiles)
+    if project is not None and not _PROJECT.fullmatch(project):  # also an unset "$VARIABLE"
+        why = "a name has lower-case letters, digits, - and _, and begins with a letter or digit"
+        raise CommandError(USAGE, f"--project: {project!r} is not a valid name", why)
+    return JobFiles(tuple(names), format_, profiles, project or "")
 
 
 def unnamed(verb: str) -> str:
@@ -133,15 +143,20 @@ class ReadJob(NamedTuple):
     builds: tuple[Build, ...] = ()
 
 
-def read_job(files: JobFiles) -> ReadJob:
-    """The bytes of a job, compose files' as JSON. Raises CommandError."""
+def read_job(files: JobFiles, client: Client | None = None) -> ReadJob:
+    """Return the job in the files, as JSON if they are compose files. Raises CommandError.
+
+    With a `client`, volumes that its cluster has under an older name keep that name.
+    """
     found, format_ = _read(files)
     if format_ != "compose":
         return ReadJob(found[0][1], FORMATS[format_])
-    from cube.cli.files.compose import read_compose
+    from cube.cli.files.compose import read_compose, with_existing_volumes
     from cube.model.jobfile.render import render
 
-    composed = read_compose(found, files.profiles)
+    composed = read_compose(found, files.profiles, files.project)
+    if client is not None:
+        composed = with_existing_volumes(client, composed)
     data = json.dumps(render(composed.spec)).encode()
     return ReadJob(
         data, FORMATS["json"], composed.spec.name, composed.to_store, "compose", composed.builds
@@ -160,7 +175,11 @@ def read_spec(files: JobFiles) -> JobSpec:
         from cube.cli.files.compose import read_compose
         from cube.cli.files.stored_values import tell
 
-        composed = read_compose(found, files.profiles, tell_all=True)
+        composed = read_compose(found, files.profiles, files.project, tell_all=True)
+        for name, former in composed.former_volumes.items():
+            note(
+                f"note: Cube 0.2.0 called volume {name} {former}; cube run keeps that name if it exists"
+            )
         spec = composed.spec
         tell(composed.to_store, files.words())
     else:
@@ -193,6 +212,8 @@ def _read(files: JobFiles) -> tuple[list[tuple[str, bytes]], str]:
             )  # fmt: skip
         if format_ != "compose" and files.profiles:
             raise CommandError(USAGE, f"--profile requires a compose file; {name} is not one")
+        if format_ != "compose" and files.project:
+            raise CommandError(USAGE, f"--project requires a compose file; {name} is not one")
     return found, formats[files.names[0]]
 
 

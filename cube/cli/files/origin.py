@@ -7,6 +7,8 @@ apart.
 
 from __future__ import annotations
 
+import contextlib
+import os
 import re
 import tempfile
 from pathlib import Path
@@ -19,13 +21,32 @@ _HOST = re.compile(r"[a-z+]+://[^/]*/|[^/:]+:")  # with a user and a password, p
 _WORKTREE = re.compile(r"gitdir: (.+)")
 
 
+def directory_of(file: str) -> Path:
+    """Return the directory of a file, or the current one for `-`, without resolving symbolic links.
+
+    Docker Compose takes a project's name, `.env` and paths from the directory of the link. Like the shell,
+    it also believes $PWD if that is the current directory.
+    """
+    here, logical = Path.cwd(), Path(os.environ.get("PWD", ""))
+    with contextlib.suppress(OSError):
+        if logical.is_absolute() and logical.samefile(here):
+            here = logical
+    if file == "-":
+        return here
+    directory = Path(os.path.normpath(here / file)).parent
+    with contextlib.suppress(OSError):
+        if directory.samefile(Path(file).parent):
+            return directory
+    return Path(file).parent.resolve()  # `..` has led out of a link
+
+
 def origin_of(file: str, *, is_compose: bool = False) -> str:
     """Of the job in this file. A repository is known by the path at its remote, whatever it is called here;
     other directories by their own. Standard input has no directory, but a compose file there is named
     after the present one."""
     if file == "-" and not is_compose:
         return files_of("")
-    directory = Path.cwd() if file == "-" else Path(file).resolve().parent
+    directory = directory_of(file)
     for root in (directory, *directory.parents):
         if (root / ".git").exists():
             remote = _remote_path(root / ".git")

@@ -11,6 +11,7 @@ from pathlib import Path
 from cube.cli.context import Settings
 from cube.cli.exits import FAILED, NOT_FOUND, USAGE, CommandError
 from cube.cli.files.job_files import JobFiles
+from cube.cli.files.origin import directory_of
 from cube.cli.images import engine
 from cube.cli.images.push import send
 from cube.cli.images.transfer import check_rights, own_name
@@ -49,7 +50,7 @@ def _build(settings: Settings, files: JobFiles, builds: Sequence[Build]) -> None
     check_rights(settings.client.registry(), own_name(images[0])[0])
     engine.check()
     _check_buildkit(builds)
-    directory = Path.cwd() if files.names[0] == "-" else Path(files.names[0]).resolve().parent
+    directory = directory_of(files.names[0])
     for one in builds:
         _run(one, directory)
     send(settings, images)

@@ -293,7 +293,7 @@ class Watch:
         elif at - self._failing_at > _FAILING_AFTER_S:
             self._told_failing = True
             self._shown.pause()
-            note(f"tasks of {self._job} are failing:\n{trouble(failed)}")
+            note(f"tasks of {self._job} are failing:\n{self._trouble(failed)}")
             [hint, *_] = self._hint(failed, f"cube logs {self._job}").split("\n")
             note(f"Cube keeps trying; Ctrl-C stops watching. next: {hint}")
 

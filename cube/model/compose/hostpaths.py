@@ -1,11 +1,11 @@
-"""Mounts of paths beside the compose file. On a cluster there is no such directory, so what lies there
-decides what the mount is:
+"""Mounts of paths beside the compose file. A cluster has no such directory, so the path is translated:
 
-- nothing, or an empty directory: data. It is in a volume that is called after the path.
-- a file, or a directory with files: configuration. Each file travels with the job as a config (a secret,
-  when only its owner may read it) and is read-only.
-- more or larger files than may travel, or files that are no text and may be written: data that is here
-  and not on the nodes. It is refused with what to write instead. Pictures and fonts beside text are a site.
+- If any service may write to it, it becomes a volume that is named after the path, whatever it contains.
+  Its files are copied into that volume (cube.model.copies).
+- If it is read-only everywhere, each file travels with the job and is mounted by itself.
+
+A file travels as a config, or as a secret if only its owner may read it. A path is refused if its files are
+too many or too large, or if they are writable and binary: that is data which is here and not on the nodes.
 """
 
 from __future__ import annotations
@@ -17,6 +17,7 @@ from cube.model.compose.preparation import ValueToStore
 from cube.model.compose.section import Reading, kept_name
 from cube.model.compose.stored_values import add_value
 from cube.model.compose.surroundings import LocalFile
+from cube.model.copies import FILE_VOLUME_SUFFIX
 from cube.model.stored import StoredKind, StoredRef
 from cube.model.treeread import shown
 from cube.model.units import format_size
@@ -48,7 +49,7 @@ def mounts_of(reading: Reading, at: str, mount: dict[str, object], source: str) 
         reading.looks[path] = None
         return []
     mounted = reading.inputs.mounted[path]
-    is_read_only = mount.get("read_only") is True
+    is_read_only = mount.get("read_only") is True and path not in reading.writable_paths
     if mounted is None:
         if is_read_only:  # nobody could ever write to it
             reading.errors.add(at, f"there is no {shown(path)} in {reading.inputs.directory}")
@@ -67,18 +68,32 @@ def mounts_of(reading: Reading, at: str, mount: dict[str, object], source: str) 
             "never changes belongs into the image",
         )  # fmt: skip
         return []
-    if not is_read_only:
-        reading.note(at, f"{shown(path)} travels with the job, and tasks cannot change it")
-    return _files(reading, at, mount, path, files, is_directory=mounted.is_directory)
+    target = str(mount["target"]).rstrip("/")
+    if is_read_only:
+        # A tmpfs hides what the image has in the directory, as a bind mount would.
+        cover: Mounts = [{"type": "tmpfs", "target": target}] if mounted.is_directory else []
+        return cover + _files(reading, at, target, path, files, is_copied=False)
+    volume = _volume(reading, at, mount, path, files)
+    return volume + _files(reading, at, target, path, files, is_copied=True) if volume else []
 
 
-def _volume(reading: Reading, at: str, mount: dict[str, object], path: str) -> Mounts:
-    name = path_name(reading.project, path)
+def _volume(
+    reading: Reading, at: str, mount: dict[str, object], path: str, files: Files | None = None
+) -> Mounts:
+    name = path_name(reading.project, path) + (FILE_VOLUME_SUFFIX if files and "" in files else "")
     other = reading.volumes.setdefault(name, path)
     if other != path:
         reading.errors.add(at, f"would be the volume {name}, as {shown(other)} is", "NAME:/path")
         return []
-    reading.note(at, f"{shown(path)} has no files yet: its data is in the volume {name}")
+    if not files:
+        reading.note(at, f"{shown(path)} has no files yet: its data is in the volume {name}")
+    elif not mount.get("read_only"):
+        reading.note(
+            at,
+            f"{shown(path)} is writable, so it is copied into the volume {name}, and each task stays on "
+            "the node that has its data; replicas on other nodes have separate data; "
+            "add :ro if they only read it",
+        )
     return [{**mount, "type": "volume", "source": name}]
 
 
@@ -111,35 +126,29 @@ def _is_text(data: bytes) -> bool:
 
 
 def _files(
-    reading: Reading,
-    at: str,
-    mount: dict[str, object],
-    path: str,
-    files: Files,
-    *,
-    is_directory: bool,
+    reading: Reading, at: str, target: str, path: str, files: Files, *, is_copied: bool
 ) -> Mounts:
-    """Each file as a mount of its own. Those of a directory are in a tmpfs, which hides what the image has
-    there, as a bind mount of the directory would."""
-    target = str(mount["target"]).rstrip("/")
-    found: Mounts = [{"type": "tmpfs", "target": target}] if is_directory else []
+    """Return a secret or config mount for each file, and add the values to `reading.to_store`."""
+    found: Mounts = []
     for name, one in sorted(files.items()):
         said = posixpath.join(path, name) if name else path
         kind = _kind(one)
         ref = StoredRef(kind, path_name(reading.project, said))
         if not add_value(reading, at, ValueToStore(ref, one.data, said, is_file=True)):
             return []
-        rights = (0o400 if kind is StoredKind.SECRET else 0o444) | (
-            0o111 if one.mode & _RUNS else 0
-        )
-        where = f"{target}/{name}" if name else target
+        mode = 0o400 if kind is StoredKind.SECRET else 0o444
+        mode |= (0o111 if one.mode & _RUNS else 0) | (0o200 if is_copied else 0)
         tree: dict[str, object] = {
             "type": kind.value,
             "source": ref.name,
-            "target": where,
-            "mode": f"{rights:04o}",
+            "target": f"{target}/{name}" if name else target,
+            "mode": f"{mode:04o}",
         }
-        found.append({**tree, _PART: True} if name else tree)
+        if is_copied:
+            tree["copy_to"] = target
+        elif name:
+            tree[_PART] = True
+        found.append(tree)
     return found
 
 

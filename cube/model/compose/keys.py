@@ -60,7 +60,9 @@ _STORED = (
 
 TOP = {
     "version": _honoured("nothing: the specification has made it obsolete"),
-    "name": _honoured("the job's name; without it, COMPOSE_PROJECT_NAME or the directory's name"),
+    "name": _honoured(
+        "the job's name, unless --project or COMPOSE_PROJECT_NAME sets it; else the directory's name"
+    ),
     "include": _honoured("what other files have, each a project of its own; the API reads none"),
     "services": _honoured("the job's groups"),
     "models": _refused("are run by Docker Model Runner", "run the model as a service of its own"),
@@ -119,7 +121,9 @@ SERVICE = {
     "extra_hosts": _honoured("docker.extra_hosts"),
     "gpus": _honoured("docker.gpus"),
     "group_add": _honoured("docker.group_add"),
-    "healthcheck": _honoured("a check of type exec; without it, the image's HEALTHCHECK"),
+    "healthcheck": _honoured(
+        "a check of type exec that restarts nothing; without it, the image's HEALTHCHECK"
+    ),
     "hostname": _honoured("docker.hostname, and aliases unless it has dots"),
     "image": _honoured("image"),
     "init": _honoured("docker.init; without it off, as images with an init of their own need it"),
@@ -156,7 +160,7 @@ SERVICE = {
     "pull_refresh_after": _noted("images are not pulled again by age"),
     "read_only": _honoured("docker.read_only"),
     "restart": _honoured(
-        "restart.policy and attempts; without it on-failure: what ends well is done"
+        "restart.policy and attempts; without it on-failure, or never if others wait for it to complete"
     ),
     "runtime": _honoured("nvidia: docker.gpus = all; else the engine's default runtime"),
     "scale": _honoured("count, as deploy.replicas"),

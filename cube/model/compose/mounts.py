@@ -62,6 +62,21 @@ def read_mounts(
             section.reading.origins[f"groups.{group.name}.mounts[{index}]"] = origins[number]
 
 
+def writable_paths(service: object) -> set[str]:
+    """Return the relative paths that a service mounts writable. Errors are left to read_mounts()."""
+    items = service.get("volumes") if isinstance(service, dict) else None
+    found = set()
+    for item in items if isinstance(items, list) else ():
+        if isinstance(item, str):
+            source, _, rest = item.partition(":")
+            if source.startswith(".") and "ro" not in rest.partition(":")[2].split(","):
+                found.add(source)
+        elif isinstance(item, dict) and item.get("type") == "bind":
+            is_read_only = str(item.get("read_only")).lower() in ("true", "yes", "y", "on")
+            found.update(() if is_read_only else [str(item.get("source"))])
+    return set(map(posixpath.normpath, found))
+
+
 def _short(
     reading: Reading, path: str, text: str, volumes: dict[str, str]
 ) -> dict[str, object] | None:

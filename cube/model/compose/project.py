@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+import re
+from collections.abc import Container, Sequence
 from functools import reduce
 
 import msgspec
@@ -11,6 +12,7 @@ from cube.model.compose import deploy
 from cube.model.compose.assemble import DOTENV, Assembly, ComposeFile
 from cube.model.compose.builds import in_order
 from cube.model.compose.dotenv import read_dotenv
+from cube.model.compose.mounts import writable_paths
 from cube.model.compose.network import Name, put_names, read_top_networks
 from cube.model.compose.notes import Weight, in_short
 from cube.model.compose.placed import places, plain
@@ -22,13 +24,15 @@ from cube.model.compose.surroundings import Surroundings
 from cube.model.errors import BadConfig, ConfigError
 from cube.model.jobfile.group import NAME, NAME_ACCEPTED
 from cube.model.jobfile.read import parse_tree
-from cube.model.spec import GROUPS_MAX, JobSpec
+from cube.model.spec import GROUPS_MAX, JobSpec, MountSpec, MountType
 from cube.model.stored import StoredKind
 from cube.model.treeread import ERRORS_MAX, join, kind, shown
 from cube.model.treetext import FILE
 
 FILES_MAX = 64  # that a project reads besides those that are named on the command line
 LOOKS_MAX = 256  # paths that services mount
+PROJECT_VARIABLE = "COMPOSE_PROJECT_NAME"
+_NOT_IN_PROJECTS = re.compile(r"[^a-z0-9_-]")
 _JOB_KEYS = ("name", "type", "priority", "meta", "cron")
 
 
@@ -41,6 +45,7 @@ class Composed(msgspec.Struct, frozen=True):
     warnings: tuple[str, ...] = ()
     to_store: tuple[ValueToStore, ...] = ()
     builds: tuple[Build, ...] = ()  # in the order in which they can be made
+    former_volumes: dict[str, str] = {}  # see keep_volume_names()
 
 
 class FilesWanted(msgspec.Struct, frozen=True):
@@ -67,16 +72,16 @@ def parse_project(
     assert files
     if inputs.directory and DOTENV not in inputs.files:
         return FilesWanted((DOTENV,))
-    reading = Reading(_with_dotenv(inputs))
-    assembly = Assembly(reading)
-    root = assembly.whole(files)
-    if root is None or (not assembly.is_whole and not reading.wanted):
-        reading.errors.raise_if_any()
-    assert root is not None, "what is no tree is an error"
-    reading.errors.places = places(root)
-    tree = plain(root)
-    assert isinstance(tree, dict)
-    _read(reading, tree)
+    inputs = _with_dotenv(inputs)
+    reading, tree = _assemble(files, inputs)
+    if inputs.variables is not None and not inputs.variables.get(PROJECT_VARIABLE):
+        # As with Docker Compose, the files may use the project's name however it was chosen.
+        name = tree.get("name")
+        name = name if isinstance(name, str) and name else inputs.project
+        variables = {**inputs.variables, PROJECT_VARIABLE: compose_name(name)}
+        if any(PROJECT_VARIABLE.encode() in data for data in _texts(files, inputs)):
+            reading, tree = _assemble(files, msgspec.structs.replace(inputs, variables=variables))
+    _read(reading, tree, (inputs.variables or {}).get(PROJECT_VARIABLE, ""))
     if reading.wanted or reading.looks:
         missing = tuple(reading.wanted)
         if len(missing) + len(inputs.files) > FILES_MAX:
@@ -88,7 +93,27 @@ def parse_project(
     spec = _spec(reading)
     notes = tuple(f"{note.path}: {note.sentence}" for note in reading.notes)
     to_store = tuple(reading.to_store[ref] for ref in sorted(reading.to_store))
-    return Composed(spec, notes, in_short(reading.notes), to_store, builds)
+    return Composed(spec, notes, in_short(reading.notes), to_store, builds, reading.former_volumes)
+
+
+def _assemble(
+    files: tuple[ComposeFile, ...], inputs: Surroundings
+) -> tuple[Reading, dict[str, object]]:
+    """Merge the files into one tree. Raises BadConfig if nothing can be read."""
+    reading = Reading(inputs)
+    assembly = Assembly(reading)
+    root = assembly.whole(files)
+    if root is None or (not assembly.is_whole and not reading.wanted):
+        reading.errors.raise_if_any()
+    assert root is not None, "what is no tree is an error"
+    reading.errors.places = places(root)
+    tree = plain(root)
+    assert isinstance(tree, dict)
+    return reading, tree
+
+
+def _texts(files: tuple[ComposeFile, ...], inputs: Surroundings) -> list[bytes]:
+    return [*(file.data for file in files), *filter(None, inputs.files.values())]
 
 
 def _with_dotenv(inputs: Surroundings) -> Surroundings:
@@ -103,10 +128,10 @@ def _with_dotenv(inputs: Surroundings) -> Surroundings:
     return msgspec.structs.replace(inputs, variables={**below, **(inputs.variables or {})})
 
 
-def _read(reading: Reading, tree: dict[str, object]) -> None:
+def _read(reading: Reading, tree: dict[str, object], chosen_name: str) -> None:
     root = ComposeSection(reading, "", "top level", tree)
     reading.origins["groups"] = "services"
-    project = _name(reading, root)
+    project, volume_prefix = _name(reading, root, chosen_name)
     reading.put(("name",), project, "name")
     services = {name: (path, inner) for path, name, inner in root.named("services")}
     if not services and (root.raw("services") is None or root.raw("services") == {}):
@@ -120,11 +145,13 @@ def _read(reading: Reading, tree: dict[str, object]) -> None:
         root.error("services", "each is left out by its profiles", hint)
     type_ = _type(reading, root, {name: services[name] for name in on})
     groups = _groups(reading, on)
+    # Inactive services count too, so that a profile does not change the kind of storage.
+    reading.writable_paths.update(*(writable_paths(inner) for _, inner in services.values()))
     known = Known(
         project=project,
         groups=groups,
         left_out={name: _profiles_of(services[name][1]) for name in services if name not in on},
-        volumes=_volumes(root, project),
+        volumes=_volumes(root, volume_prefix, project),
         stored={f"{which}s": stored_names(root, which, project) for which in StoredKind},
         networks=read_top_networks(root, project),
         secrets={name: inner for _, name, inner in root.named("secrets")},
@@ -140,6 +167,8 @@ def _read(reading: Reading, tree: dict[str, object]) -> None:
         names += read_service(reading, path, name, inner, known)
         if isinstance(inner, dict):
             _x_cube(reading, ("groups", groups[name]), inner.get("x-cube"), f"{path}.x-cube")
+            if not _asks_for_restarts(inner):
+                reading.without_restart.add(groups[name])
     put_names(reading, names, groups)
     if type_ == "service":
         _modes(reading)
@@ -151,6 +180,8 @@ def _read(reading: Reading, tree: dict[str, object]) -> None:
                 hint = "what belongs to a group stands in x-cube of its service"
                 reading.errors.add(join("x-cube", key), "unknown key", hint)
         x_cube = {key: value for key, value in x_cube.items() if key in _JOB_KEYS}
+        if chosen_name:
+            x_cube.pop("name", None)
     _x_cube(reading, (), x_cube, "x-cube")
     if type_ != "system":  # which has a task on every node, each with volumes of its own
         _share_volumes(reading)
@@ -158,23 +189,32 @@ def _read(reading: Reading, tree: dict[str, object]) -> None:
         read_values(root, which, known.stored[f"{which}s"])
 
 
-def _name(reading: Reading, root: ComposeSection) -> str:
+def _name(reading: Reading, root: ComposeSection, chosen: str) -> tuple[str, str]:
+    """Return the job's name, and the project's name as Docker Compose has it.
+
+    `chosen` comes from --project or COMPOSE_PROJECT_NAME. It wins over the file, which wins over the
+    directory: https://docs.docker.com/compose/how-tos/project-name/
+    """
     x_cube = root.raw("x-cube")
-    if isinstance(x_cube, dict) and isinstance(x_cube.get("name"), str):
-        return str(x_cube["name"])
-    text = root.text("name") or (reading.inputs.variables or {}).get("COMPOSE_PROJECT_NAME")
+    written = root.text("name")
+    if not chosen and isinstance(x_cube, dict) and isinstance(x_cube.get("name"), str):
+        return x_cube["name"], x_cube["name"]
+    text = chosen or written or reading.inputs.project
     if not text:
-        text = reading.inputs.project
-        if not text:
-            root.error("name", "is required by the API", NAME_ACCEPTED)
-            return "unnamed"
+        root.error("name", "is required by the API", NAME_ACCEPTED)
+        return "unnamed", "unnamed"
     name = job_name(text)
     if not NAME.fullmatch(name):
         root.error("name", f"{shown(text)} is not a name for a job", NAME_ACCEPTED)
-        return "unnamed"
-    if name != text and root.has("name"):
+        return "unnamed", "unnamed"
+    if name != text and (chosen or written):
         reading.note("name", f"the job is called {name}", Weight.QUIET)
-    return name
+    return name, compose_name(text)
+
+
+def compose_name(text: str) -> str:
+    """Normalize a project's name as Docker Compose does."""
+    return _NOT_IN_PROJECTS.sub("", text.lower()).lstrip("_-")
 
 
 def _with_profiles(reading: Reading, services: dict[str, tuple[str, object]]) -> list[str]:
@@ -259,7 +299,7 @@ def _groups(reading: Reading, names: list[str]) -> dict[str, str]:
     return groups
 
 
-def _volumes(root: ComposeSection, project: str) -> dict[str, str]:
+def _volumes(root: ComposeSection, project: str, job: str) -> dict[str, str]:
     """Name in the file to the volume's name, as Docker Compose makes it: PROJECT_NAME."""
     found = {}
     for path, name, tree in root.named("volumes"):
@@ -269,7 +309,36 @@ def _volumes(root: ComposeSection, project: str) -> dict[str, str]:
             problem = "a node that lacks it gets a new one, which is empty"
             root.reading.note(path, problem, Weight.DANGER)
         found[name] = given or (name if is_external else kept_name(f"{project}_{name}"))
+        if not given and not is_external and project != job:
+            root.reading.former_volumes[found[name]] = kept_name(f"{job}_{name}")
     return found
+
+
+def keep_volume_names(composed: Composed, existing: Container[str]) -> Composed:
+    """Return the job with the former names of those volumes that exist only under that name.
+
+    Releases up to 0.2.0 named volumes after the job (`my-shop_data`), and not after the project
+    (`my_shop_data`). Changing the name would give such a job a new, empty volume.
+    """
+    kept = {
+        name: former
+        for name, former in composed.former_volumes.items()
+        if former in existing and name not in existing
+    }
+    if not kept:
+        return composed
+
+    def renamed(mount: MountSpec) -> MountSpec:
+        source = kept.get(mount.source) if mount.type is MountType.VOLUME else None
+        return msgspec.structs.replace(mount, source=source or mount.source)
+
+    groups = {
+        name: msgspec.structs.replace(group, mounts=tuple(map(renamed, group.mounts)))
+        for name, group in composed.spec.groups.items()
+    }
+    return msgspec.structs.replace(
+        composed, spec=msgspec.structs.replace(composed.spec, groups=groups)
+    )
 
 
 def _share_volumes(reading: Reading) -> None:
@@ -321,6 +390,14 @@ def _modes(reading: Reading) -> None:
             reading.one_shots.setdefault(group, path)
 
 
+def _asks_for_restarts(service: dict[str, object]) -> bool:
+    places = (service, "restart"), (service.get("deploy"), "restart_policy")
+    return any(
+        isinstance(tree, dict) and tree.get(key) is not None
+        for tree, key in (*places, (service.get("x-cube"), "restart"))
+    )
+
+
 def _one_shots(reading: Reading, known: Known) -> None:
     """Services whose end others wait for end, and are done then."""
     for group, path in reading.one_shots.items():
@@ -328,7 +405,10 @@ def _one_shots(reading: Reading, known: Known) -> None:
         if known.is_batch or reading.get(("groups", group)) is None:
             continue
         reading.put(("groups", group, "one_shot"), True, path)
-        if reading.get(policy) == "always":
+        is_swarm_job = reading.modes.get(group, ("", ""))[0] in deploy.JOBS  # which Swarm retries
+        if group in reading.without_restart and not is_swarm_job:
+            reading.put(policy, "never", path)  # a migration that failed halfway must not run again
+        elif reading.get(policy) == "always":
             reading.put(policy, "on-failure", reading.origin(".".join(policy)))
 
 

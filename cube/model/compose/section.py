@@ -46,12 +46,17 @@ class Reading:
         self.wanted: dict[str, None] = {}  # files that have to be read first
         self.looks: dict[str, None] = {}  # paths that have to be looked at first
         self.volumes: dict[str, str] = {}  # those that stand for a path: its name and the path
+        self.writable_paths: set[str] = (
+            set()
+        )  # beside the file, and mounted writable by some service
+        self.former_volumes: dict[str, str] = {}  # volume: the name that older releases gave it
         self.origins: dict[str, str] = {}  # path in the job: path in the compose file
         self.job: dict[str, object] = {}
         self.modes: dict[
             str, tuple[str, str]
         ] = {}  # group: deploy.mode but for replicated, and its path
         self.one_shots: dict[str, str] = {}  # group: the path that waits for its end
+        self.without_restart: set[str] = set()  # groups whose service has no restart policy
         self.to_store: dict[StoredRef, ValueToStore] = {}
         self.builds: list[Build] = []
 

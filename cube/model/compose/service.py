@@ -276,9 +276,8 @@ def _healthcheck(section: ComposeSection, group: GroupDraft) -> None:
         "timeout": f"{timeout_ms or HEALTH_TIMEOUT_MS}ms",
         "start_period": f"{start_ms or 0}ms",
         "unhealthy_after": retries or HEALTH_RETRIES,
+        "on_failure": _on_failure(inner),
     }
-    if section.raw("restart") in ("no", False):  # as there, it is told and goes on
-        check["on_failure"] = "ignore"
     group.put("checks", [check], origin)
     base = f"groups.{group.name}.checks[0]"
     for key, there in (
@@ -289,6 +288,17 @@ def _healthcheck(section: ComposeSection, group: GroupDraft) -> None:
         ("unhealthy_after", "retries"),
     ):
         section.reading.origins[f"{base}.{key}"] = inner.at(there)
+
+
+def _on_failure(healthcheck: ComposeSection) -> str:
+    """Return what a failed check does. As with Docker Compose, by default it only marks the task."""
+    x_cube = healthcheck.raw("x-cube")
+    if x_cube is None:
+        return "ignore"
+    if x_cube not in ({"on_failure": "restart"}, {"on_failure": "ignore"}):
+        healthcheck.error("x-cube", "is not accepted", "write x-cube: { on_failure: restart }")
+        return "ignore"
+    return "restart" if x_cube == {"on_failure": "restart"} else "ignore"
 
 
 def _test(inner: ComposeSection) -> list[str] | None:

@@ -8,6 +8,7 @@ import re
 import msgspec
 
 from cube.model import patterns
+from cube.model.copies import FILE_VOLUME_SUFFIX, is_file_volume, volume_at
 from cube.model.jobfile.stored import MODE, not_kernels, read_stored_mount
 from cube.model.spec import (
     ARGV_BYTES_MAX,
@@ -139,19 +140,41 @@ def _port_relations(
 
 def read_mounts(group: Table, driver: DriverName) -> tuple[MountSpec, ...]:
     mounts: list[MountSpec] = []
-    for table in group.tables("mounts", MOUNTS_MAX):
+    tables = list(group.tables("mounts", MOUNTS_MAX))
+    for table in tables:
         mount = _mount(table, driver)
         if mount.target and any(_is_same_place(mount, other) for other in mounts):
             table.error("target", f"another mount of the group is at {shown(mount.target)} too")
         mounts.append(mount)
+    for table, mount in zip(tables, mounts, strict=True):
+        if mount.target:
+            _check_copy(table, mount, mounts)
     return tuple(mounts)
 
 
 def _is_same_place(mount: MountSpec, other: MountSpec) -> bool:
     # A path, or with a process a name in the directory of its kind.
     is_name = not mount.target.startswith("/")
-    is_same = plain_path(mount.target) == plain_path(other.target)
+    is_same = (
+        plain_path(mount.target) == plain_path(other.target) and mount.copy_to == other.copy_to
+    )
     return is_same and not (is_name and mount.type is not other.type)
+
+
+def _check_copy(table: Table, mount: MountSpec, mounts: list[MountSpec]) -> None:
+    """Check that each copy has a volume, and that each volume for a single file has its copy."""
+    if mount.copy_to:
+        volume, target = volume_at(mount.copy_to, mounts), plain_path(mount.target)
+        if volume is None or not f"{target}/".startswith(f"{plain_path(volume.target)}/"):
+            table.error("copy_to", "must be the target of a volume that contains this file")
+        elif is_file_volume(volume) != (plain_path(volume.target) == target):
+            rule = (
+                f"the name of a volume ends in {FILE_VOLUME_SUFFIX} if, and only if, it is one file"
+            )
+            table.error("copy_to", rule)
+    elif is_file_volume(mount) and not any(volume_at(one.copy_to, [mount]) for one in mounts):
+        problem = f"names that end in {FILE_VOLUME_SUFFIX} are reserved for single files"
+        table.error("source", problem, "choose another name")
 
 
 def absolute(table: Table, key: str, *, required: bool = False) -> str:

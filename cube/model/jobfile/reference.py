@@ -202,6 +202,10 @@ SECTIONS: dict[str, Section] = {
             "create": Key(
                 "`bind`: `true` creates a missing directory, and keeps the task on that node.",
             ),
+            "copy_to": Key(
+                "`secret`, `config`: the `target` of a volume. The file is copied into that volume, where "
+                "the task may change it, and is copied again when its value changes.", '""', default="none",
+            ),
             "size": Key("`tmpfs`: its size. 0: as Docker Engine decides.", '"64MiB"'),
             "exec": Key("`tmpfs`: `true` allows programs in it to run."),
             "mode": Key(

@@ -149,7 +149,8 @@ def _mount(mount: MountSpec) -> Tree:
     tree: Tree = {"type": mount.type.value, "target": mount.target, "read_only": mount.read_only}
     if mount.type in (MountType.SECRET, MountType.CONFIG):
         owner = {"uid": mount.uid, "gid": mount.gid}
-        return tree | {"source": mount.source, "mode": f"{mount.mode:04o}"} | owner
+        copy = {"copy_to": mount.copy_to} if mount.copy_to else {}  # an older agent refuses the key
+        return tree | {"source": mount.source, "mode": f"{mount.mode:04o}"} | owner | copy
     if mount.type is MountType.TMPFS:
         return tree | {"size": mount.size_bytes, "exec": mount.exec}
     tree |= {"source": mount.source, "shared": mount.shared}

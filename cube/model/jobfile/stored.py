@@ -40,6 +40,7 @@ def read_stored_mount(table: Table, type_: MountType, driver: DriverName) -> Mou
         mode=_mode(table, MODE[type_]),
         uid=_id(table, "uid"),
         gid=_id(table, "gid"),
+        copy_to=table.text("copy_to"),
     )
 
 

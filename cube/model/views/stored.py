@@ -14,7 +14,8 @@ class StoredVersionView(msgspec.Struct, frozen=True):
 
 class StoredView(msgspec.Struct, frozen=True, kw_only=True):
     """A secret or config without its value. `size` in bytes, of the newest version; `used_by`: jobs
-    that have it in their newest version."""
+    that have it in their newest version. `origin` says how the newest version was set: `manual`, `files`
+    (with a job's compose file), or empty if that is unknown."""
 
     name: str
     version: int
@@ -23,6 +24,15 @@ class StoredView(msgspec.Struct, frozen=True, kw_only=True):
     modified_at: str | None
     used_by: tuple[str, ...]
     versions: tuple[StoredVersionView, ...]
+    origin: str = ""
+
+
+class SecretCompared(msgspec.Struct, frozen=True):
+    """`same` is true if `version`, the newest one, has the value that was sent."""
+
+    name: str
+    version: int
+    same: bool
 
 
 class StoredChanged(msgspec.Struct, frozen=True, kw_only=True):

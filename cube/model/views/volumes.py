@@ -6,7 +6,8 @@ import msgspec
 
 
 class VolumeView(msgspec.Struct, frozen=True, kw_only=True):
-    """The volume of one slot, and where it is. `tasks`: those of the slot that have not ended."""
+    """The volume of one slot, and where it is. `tasks`: those of the slot that have not ended. `lost`: its
+    node was removed, and the slot waits until the volume is recovered."""
 
     name: str
     node_id: str
@@ -17,6 +18,7 @@ class VolumeView(msgspec.Struct, frozen=True, kw_only=True):
     slot: int
     tasks: tuple[str, ...]
     created_at: str | None
+    lost: bool = False
 
 
 class NodeVolumeView(msgspec.Struct, frozen=True, kw_only=True):
@@ -34,3 +36,12 @@ class NodeVolumes(msgspec.Struct, frozen=True, kw_only=True):
 class VolumeRemoved(msgspec.Struct, frozen=True, kw_only=True):
     node: str
     name: str
+
+
+class VolumeRecovered(msgspec.Struct, frozen=True, kw_only=True):
+    """`node` has the data now; it is None if the volume starts empty. `jobs` were waiting for it."""
+
+    name: str
+    node: str | None
+    jobs: tuple[str, ...]
+    index: int

@@ -25,7 +25,7 @@ from cube.model.node_gc import Cleaned, DiskRoom, ImageVerdict, OutputVerdict, W
 from cube.model.repository import Blob, PushedImage
 from cube.model.trust import TokenRole
 from cube.ports.log import Progress
-from tests.builders import START_MS, TERM, World, node_facts
+from tests.builders import START_MS, TERM, World, job_spec, node_facts
 from tests.fakes.served import Served, served
 from tests.unit.api.passing import create_token
 from tests.unit.api.test_api_auth import IDS, bearer
@@ -85,6 +85,7 @@ STORY: list[Any] = [
     ("GET", "/v1/raft"), ("GET", "/v1/nodes?limit=1"), ("GET", "/v1/nodes/n1"),
     ("PUT", "/v1/nodes/n1/labels", {"zone": "a", "disk": "ssd"}),
     ("PUT", "/v1/secrets/db-password", {"value": "correct horse battery staple"}),
+    ("POST", "/v1/secrets/db-password/compare", {"value": "hunter2"}),
     ("POST", "/v1/secrets", {"name": "db-user", "value": "shop"}),
     ("PUT", "/v1/configs/nginx.conf", {"value": "worker_processes 2;\n"}),
     ("POST", "/v1/configs", {"name": "motd", "value": "hello"}),
@@ -126,8 +127,10 @@ STORY: list[Any] = [
     ("GET", "/v1/cluster/settings"), ("PUT", "/v1/cluster/settings", {"rebalance": True}),
     ("POST", "/v1/cluster/rotate-keys"), ("GET", "/v1/cluster/ca"),
     ("PUT", "/v1/nodes/n1/eligibility", {"eligible": False}),
-    ("PUT", "/v1/nodes/n1/drain", {"deadline": "10m"}), lambda api: lose(api.world, "n3"),
-    ("DELETE", "/v1/nodes/n3"), ("POST", "/v1/raft/transfer", {"node": "n2"}),
+    ("PUT", "/v1/nodes/n1/drain", {"deadline": "10m"}), lambda api: with_volume_on(api, "n3"),
+    lambda api: lose(api.world, "n3"), ("DELETE", "/v1/nodes/n3"),
+    ("POST", "/v1/volumes/recover", {"name": "wiki_db", "node": "n2"}),
+    ("POST", "/v1/raft/transfer", {"node": "n2"}),
     ("POST", "/tasks", BOOK_TASK), ("GET", "/tasks"), ("GET", "/nodes"), ("GET", "/stats"),
     ("POST", "/v1/cluster/rotate-ca", {"reason": "a laptop with a backup was stolen"}),
 ]  # fmt: skip
@@ -146,6 +149,17 @@ def replace_canary(api: Served) -> None:
     old = next(task for task in api.world.state.tasks.values() if task.name == "shop.web.0")
     api.world.report(old, TaskState.COMPLETED, released=True)
     run(api, "shop", "web", 1)
+
+
+def with_volume_on(api: Served, node: str) -> None:
+    mounts = [{"type": "volume", "source": "wiki_db", "target": "/data"}]
+    db: dict[str, object] = {
+        "driver": "docker",
+        "image": "postgres:17",
+        "ports": {},
+        "mounts": mounts,
+    }
+    api.world.running(job_spec("wiki", db=db), node)
 
 
 def with_volumes(api: Served) -> None:

@@ -39,7 +39,7 @@ async def test_the_volumes_of_all_slots_are_listed_with_who_uses_them() -> None:
         assert one.pop("created_at").endswith("Z")
         assert one == {
             "name": "data", "node_id": api.cluster.id, "node_name": "n1", "node_status": "ready",
-            "job": "shop", "group": "db", "slot": 0, "tasks": ["shop.db.0"],
+            "job": "shop", "group": "db", "slot": 0, "tasks": ["shop.db.0"], "lost": False,
         }  # fmt: skip
         api.world.do(c.StopJob("shop"))
         (task,) = api.world.state.tasks.values()
@@ -130,6 +130,6 @@ async def test_on_the_command_line() -> None:
         assert (code, "belongs to shop.db.0" in told) == (5, True)
         code, _, told = await cube(api, "volume", "rm", "nothing")
         assert (code, "there is no volume nothing" in told) == (4, True)
-        code, _, told = await cube(api, "volume", "rm", "old")
+        code, _, told = await cube(api, "volume", "rm", "old", "--yes")
         assert (code, "deleted volume old on n1" in told) == (0, True)
         assert api.local_tasks.volumes == {"data": True}

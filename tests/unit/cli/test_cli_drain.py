@@ -88,7 +88,7 @@ async def test_what_has_no_other_place_is_known_before_it_is_stopped() -> None:
     world = World()
     world.running(job_spec("shop", web={"count": 2, "placement": {"max_per_node": 1}}))
     async with served(world) as api:
-        code, _, said = await cube(api, "node drain n1 --detach")
+        code, _, said = await cube(api, "node drain n1 --detach --yes")
         told = said.splitlines()
         assert code == 3
         assert told[0].startswith("1 task has no other place: shop.web.")
@@ -107,7 +107,7 @@ async def test_a_removed_nodes_volumes_are_named() -> None:
     name = world.state.nodes[node].name
     world.do(c.SetNodeStatus(world.state.term, node, NodeStatus.DOWN, "gone"))
     async with served(world) as api:
-        done = await cube(api, "node", "rm", name)
+        done = await cube(api, "node", "rm", name, "--yes")
         assert done.code == 0, done.err
-        assert f"1 volume on {name} will be lost: " in done.err
+        assert f"gives up 1 volume on {name}: " in done.err
         assert "of shop.db.0" in done.err

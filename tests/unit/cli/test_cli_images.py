@@ -54,13 +54,13 @@ async def test_images_are_listed_shown_and_removed(api: Served) -> None:
     assert out.splitlines()[1:] == [
         f"digest     {ONE}", "platforms  linux/amd64", "used by    no job", "stored on  n1, n2",
     ]  # fmt: skip
-    code, _, err = await cube(api, f"image rm {untagged} shop/web:a")
+    code, _, err = await cube(api, f"image rm --yes {untagged} shop/web:a")
     assert (code, err.splitlines()[:2]) == (
         0, [f"removed image {untagged}", "removed image shop/web:a"],
     )  # fmt: skip
-    code, _, err = await cube(api, "image rm shop/web:c")
+    code, _, err = await cube(api, "image rm --yes shop/web:c")
     assert (code, err) == (4, "error: this cluster has no image shop/web:c\n  try: cube image ls\n")
-    code, _, err = await cube(api, "image rm shop/web")
+    code, _, err = await cube(api, "image rm --yes shop/web")
     assert code == 0
     assert (await cube(api, "image ls"))[2].startswith("no images yet")
 
@@ -68,13 +68,13 @@ async def test_images_are_listed_shown_and_removed(api: Served) -> None:
 async def test_what_a_job_needs_stays_and_the_rest_of_the_name_goes(api: Served) -> None:
     api.world.submit(job_spec("shop", web={"driver": "docker", "image": "shop/web:1", "ports": {}}))
     push(api.world, TWO, "2")
-    code, _, err = await cube(api, "image rm shop/web")
+    code, _, err = await cube(api, "image rm --yes shop/web")
     assert code == 1
     told = err.splitlines()
     assert told[0] == "removed image shop/web@222222222222"
     assert told[1].startswith("shop/web@111111111111 is used by shop (v1); ")
     assert told[2] == "error: 1 image could not be removed"
-    code, _, err = await cube(api, "image rm shop/web:1")
+    code, _, err = await cube(api, "image rm --yes shop/web:1")
     assert (code, "shop/web:1 is used by shop (v1)" in err) == (5, True)
 
 

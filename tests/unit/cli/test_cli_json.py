@@ -49,7 +49,8 @@ OTHERS = {
     "rollback", "start", "job init", "job trigger", "deployment watch", "deployment promote",
     "deployment resume", "node drain", "task signal", "raft snapshot", "secret set", "secret rm",
     "config set", "config show", "config rm", "cluster join-token", "cluster rotate-keys",
-    "cluster rotate-ca", "cluster recover", "cluster restore", "volume rm", "image push", "image rm",
+    "cluster rotate-ca", "cluster recover", "cluster restore", "volume rm", "volume recover",
+    "image push", "image rm",
 }  # fmt: skip
 
 

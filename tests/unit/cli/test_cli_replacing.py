@@ -15,7 +15,6 @@ from cube.cli.files.origin import origin_of
 from cube.client.client import Client
 from cube.model import commands as c
 from cube.model.cluster import JobVersion
-from cube.model.views.jobs import GroupCounts, JobView
 from tests import command_line
 from tests.command_line import Typed
 from tests.fakes.served import Served, served
@@ -87,7 +86,7 @@ async def test_two_projects_in_directories_of_one_name(tmp_path: Path) -> None:
         code, said = await run(api, files[1])
         assert code == USAGE
         assert "came from files in shop/deploy, this run comes from files in blog/deploy" in said
-        assert "name: NAME" in said
+        assert "--project NAME" in said
         planned, said = await cube(api, "plan", files[1])
         assert planned == FAILED
         assert "warning: v1 came from files in shop/deploy" in said
@@ -144,7 +143,7 @@ async def test_consent_is_for_the_version_that_was_looked_at(tmp_path: Path) -> 
 
         def go() -> None:
             def consent(loss: Loss) -> None:
-                asked.append(loss.job.version)
+                asked.append(newest(api).version)
 
             new = Submission(data, "application/toml", "", "files shop/deploy")
             with Racing(api, 2) as client:
@@ -161,11 +160,7 @@ async def test_consent_is_for_the_version_that_was_looked_at(tmp_path: Path) -> 
 def test_on_a_terminal_the_answer_is_no_unless_it_is_yes(
     monkeypatch: pytest.MonkeyPatch, typed: str, code: int | None
 ) -> None:
-    job = JobView(
-        name="front", type="service", version=1, status="running", spec={}, created_at=None,
-        groups={"web": GroupCounts(1)}, modified_index=1,
-    )  # fmt: skip
-    loss = Loss(job, ("web",), False, "", Submission(b"", "", "", "command"))
+    loss = Loss("replace job front", ("this run removes group web",))
     monkeypatch.setattr(sys, "stdin", Typed(typed))
     if code is None:
         run_submission.ask(loss, "cube run --yes x")
@@ -234,6 +229,8 @@ async def test_one_thing_is_changed_and_the_file_is_told_of_it(tmp_path: Path) -
         told = "groups.web.env.LOG: was set by cube update"
         assert told in (await cube(api, "plan", file))[1]
         code, said = await run(api, file)
+        assert (code, told in said) == (USAGE, True)
+        code, said = await run(api, file, "--yes")
         assert (code, told in said) == (OK, True)
         assert newest(api).edits == ()
         assert told not in (await cube(api, "plan", file))[1]

@@ -28,6 +28,7 @@ from cube.model.levels import LEVEL
 from cube.model.savedstate import encode_head
 from cube.model.stored import StoredKind
 from cube.model.trust import NodeKeys, TokenRole, parse_api_token, secret_matches
+from cube.model.volumeclaims import all_volumes
 from cube.services.joining.certificates import CA_KEY_PURPOSE
 from cube.services.joining.keyring import first_gossip_key
 from cube.services.joining.record import NodeRecord
@@ -317,3 +318,19 @@ def test_a_service_is_started_as_one(tmp_path: Path) -> None:
     assert start_command("/var/lib/cube", "", tmp_path / "none") == f"{manual}/var/lib/cube"
     assert start_command("/srv", "", tmp_path) == f"{manual}/srv"
     assert start_command("/var/lib/cube", " --insecure", tmp_path).startswith(manual)
+
+
+@pytest.mark.parametrize("level", [1, LEVEL])
+def test_restored_cluster_marks_its_volumes_as_lost(tmp_path: Path, level: int) -> None:
+    world = a_world()
+    mounts = [{"type": "volume", "source": "data", "target": "/data"}]
+    db: dict[str, object] = {"driver": "docker", "image": "db", "ports": {}, "mounts": mounts}
+    world.running(job_spec("wiki", db=db), "n2")
+    file = save(tmp_path / "s", msgspec.structs.replace(world.state, level=level))
+    keys, directory = keys_file(tmp_path / "k"), tmp_path / "data"
+    done = cube_alone(
+        "cluster", "restore", file, "--data-dir", directory, "--keys", keys, "--insecure"
+    )
+    assert "cube volume recover" in done.err
+    _, after = restored_state(directory)
+    assert [(one.name, one.lost_with) for one in all_volumes(after)] == [("data", "n2")]

@@ -60,8 +60,8 @@ def test_what_came_is_the_file_and_only_its_owner_reads_it(tmp_path: Path, state
         # Never over what is there, unless told to.
         file.write_bytes(b"mine")
         done = save_to(file, address)
-        assert done.code == 5
-        assert "--force" in done.err
+        assert done.code == 2
+        assert "--yes" in done.err
         assert file.read_bytes() == b"mine"
         assert save_to(file, address, "--force").code == 0
         assert file.read_bytes() == state

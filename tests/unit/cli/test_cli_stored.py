@@ -43,7 +43,7 @@ async def test_a_secret_from_a_pipe_a_file_and_again(api: Served, tmp_path: Path
     assert out == "db\n"
     code, _, _ = await cube(api, "secret", "set", "db", "--check-version", "1", stdin=b"x")
     assert code == 5
-    code, _, err = await cube(api, "secret", "rm", "db")
+    code, _, err = await cube(api, "secret", "rm", "db", "--yes")
     assert (code, err) == (0, "removed secret db\n")
     code, _, _ = await cube(api, "secret", "show", "db")
     assert code == 4

@@ -5,6 +5,8 @@ from __future__ import annotations
 
 from pathlib import Path
 
+import pytest
+
 from tests.command_line import cube
 from tests.fakes.served import Served, served
 
@@ -69,7 +71,9 @@ async def test_other_jobs_that_have_it_are_rolled_out_and_named(tmp_path: Path) 
         code, _, err = await cube(api, "run", "--detach", str(other))
         assert code == 0, err
         (tmp_path / "settings.yaml").write_text("a: 2\n")
-        _, _, err = await cube(api, "run", "--detach", file)
+        code, _, err = await cube(api, "run", "--detach", file)
+        assert (code, "config shop_settings v1 is also used by other" in err) == (2, True)
+        _, _, err = await cube(api, "run", "--detach", "--yes", file)
         assert "rolling them out to other too" in err
 
 
@@ -85,7 +89,8 @@ async def test_plan_stores_nothing_and_foresees_the_new_value(tmp_path: Path) ->
         await cube(api, "run", "--detach", file)
         code, out, err = await cube(api, "plan", file)
         assert "would store" not in err
-        assert "cube run would roll out secret shop_password too, if the value has changed" in err
+        assert "already matches the file" in out
+        assert "if the value has changed" not in err
 
         (tmp_path / "settings.yaml").write_text("a: 2\n")
         code, out, err = await cube(api, "plan", file)
@@ -115,3 +120,46 @@ async def test_a_job_that_is_refused_has_not_been_rolled_out(tmp_path: Path) -> 
         assert code == 5, err
         job = api.world.state.job_named("shop")
         assert job is not None and job.version == 1
+        assert newest(api, "config/shop_settings") == 1
+
+
+@pytest.mark.parametrize(
+    ("kind", "name"), [("secret", "shop_password"), ("config", "shop_settings")]
+)
+@pytest.mark.parametrize("is_removed", [False, True])
+async def test_run_asks_before_it_replaces_a_value_set_by_hand(
+    tmp_path: Path, kind: str, name: str, is_removed: bool
+) -> None:
+    file = project(tmp_path)
+    async with served() as api:
+        await cube(api, "run", "--detach", file)
+        await cube(api, kind, "set", name, stdin="rotated")
+        if is_removed:
+            await cube(api, "rm", "--yes", "--detach", "shop")
+        before = api.world.state
+        code, _, err = await cube(api, "plan", file)
+        assert (code, f"{kind} {name} v2 was set manually" in err) == (1, True)
+        code, _, err = await cube(api, "run", "--detach", file)
+        assert (code, f"{kind} {name} v2 was set manually" in err) == (2, True)
+        assert api.world.state is before
+        assert (await cube(api, "run", "--detach", "--yes", file)).code == 0
+        assert newest(api, f"{kind}/{name}") == 3
+
+
+async def test_file_that_has_caught_up_with_a_rotation_is_trusted_again(tmp_path: Path) -> None:
+    file = project(tmp_path)
+    async with served() as api:
+        await cube(api, "secret", "set", "shop_password", stdin="canary")
+        assert (await cube(api, "run", "--detach", file)).code == 0
+        (tmp_path / "password").write_text("newer")
+        code, out, _ = await cube(api, "plan", file)
+        assert (code, "secrets.shop_password  1 → 2" in out) == (1, True)
+        assert (await cube(api, "run", "--detach", file)).code == 0
+
+
+async def test_plan_names_the_variables_that_change(tmp_path: Path) -> None:
+    file = Path(project(tmp_path))
+    async with served() as api:
+        await cube(api, "run", "--detach", file)
+        file.write_text(TEXT.replace("busybox", "busybox\n    environment: { RELEASE: 2 }"))
+        assert "+ services.app.environment.RELEASE  2" in (await cube(api, "plan", file)).out

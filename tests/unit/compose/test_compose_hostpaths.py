@@ -78,7 +78,7 @@ def test_files_travel_as_configs_and_private_ones_as_secrets() -> None:
 def test_a_directory_hides_what_the_image_has_there_and_yields_to_single_files() -> None:
     conf = LocalFiles({"a.conf": LocalFile(b"a"), "sub/b.conf": LocalFile(b"b")}, is_directory=True)
     found = composed(
-        web("./conf.d:/etc/conf.d", "./own.conf:/etc/conf.d/a.conf"),
+        web("./conf.d:/etc/conf.d:ro", "./own.conf:/etc/conf.d/a.conf:ro"),
         mounted(conf_d=conf, own_conf=file()),
     )
     assert shown(found) == [
@@ -86,9 +86,33 @@ def test_a_directory_hides_what_the_image_has_there_and_yields_to_single_files()
         ("config", "shop.conf.d_sub_b.conf", "/etc/conf.d/sub/b.conf"),
         ("config", "shop.own.conf", "/etc/conf.d/a.conf"),
     ]
-    assert any(
-        '"conf.d" travels with the job, and tasks cannot change it' in n for n in found.notes
+
+
+def test_writable_paths_are_volumes_with_copies_of_their_files() -> None:
+    found = composed(
+        web("./conf.d:/etc/conf.d", "./own.conf:/etc/conf.d/a.conf"),
+        mounted(conf_d=directory(a_conf=b"a"), own_conf=file()),
     )
+    assert [(m.type, m.source, m.target, m.copy_to) for m in found.spec.groups["web"].mounts] == [
+        ("volume", "shop.conf.d", "/etc/conf.d", ""),
+        ("config", "shop.conf.d_a.conf", "/etc/conf.d/a.conf", "/etc/conf.d"),
+        ("volume", "shop.own.conf.cube-file", "/etc/conf.d/a.conf", ""),
+        ("config", "shop.own.conf", "/etc/conf.d/a.conf", "/etc/conf.d/a.conf"),
+    ]
+
+
+@pytest.mark.parametrize("there", [None, directory(), directory(a_txt=b"a")])
+@pytest.mark.parametrize("names", [("reader", "writer"), ("writer", "reader")])
+def test_path_that_one_service_writes_is_the_same_volume_for_all(
+    there: LocalFiles | None, names: tuple[str, str]
+) -> None:
+    options = {"reader": ":ro", "writer": ""}
+    services = {name: {"image": "x", "volumes": [f"./html:/srv{options[name]}"]} for name in names}
+    groups = composed({"services": services}, mounted(html=there)).spec.groups
+    for name in names:
+        volume = groups[name].mounts[0]
+        assert (volume.type, volume.source, volume.shared) == ("volume", "shop.html", True)
+        assert volume.read_only == (name == "reader")
 
 
 @pytest.mark.parametrize(

@@ -28,6 +28,7 @@ ports.http.target = 80
 mounts = [
   { type = "volume", source = "data", target = "/a" }, { type = "bind", source = "/b", target = "/b" },
   { type = "tmpfs", target = "/c" }, { type = "secret", source = "d" },
+  { type = "config", source = "e", target = "/a/e", copy_to = "/a" },
 ]
 checks = [{ type = "http" }, { type = "exec", command = ["true"] }]
 placement.affinities = [{ attribute = "node.name", value = "n1" }]

@@ -141,7 +141,7 @@ def test_the_volumes_of_a_cron_job_are_those_of_all_its_runs() -> None:
         cluster.finish(run)
     assert len(where) == 1
     cluster.do(c.DeleteJob("nightly"))
-    assert len(cluster.state.volumes) == 0
+    assert list(cluster.state.volumes) == ["retired/nightly"]
 
 
 def test_what_waits_for_other_jobs_in_vain_is_warned_about() -> None:

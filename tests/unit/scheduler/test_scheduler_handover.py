@@ -141,8 +141,8 @@ def test_another_host_is_free_and_another_agent_of_the_same_host_is_not() -> Non
         cluster.settle()
         cluster.do(c.RegisterNode(facts("b", advertise=address)))
         cluster.do(c.DeleteJob("shop"))
-        cluster.submit(shop(**VOLUME))
-        check_waits(cluster, "shop", is_waiting)
+        cluster.submit(shop("other", **VOLUME))
+        check_waits(cluster, "other", is_waiting)
 
 
 def test_loopback_addresses_are_all_of_one_host() -> None:

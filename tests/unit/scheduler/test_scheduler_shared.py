@@ -71,11 +71,11 @@ def test_while_the_first_has_no_node_the_others_say_that_they_wait_for_it() -> N
     assert "the first task that mounts data has no node yet" in said, said
 
 
-def test_its_record_ends_with_the_last_version_that_shares_it() -> None:
+def test_shared_record_is_retired_with_its_job() -> None:
     cluster = Cluster("a")
     cluster.submit(two())
     cluster.settle()
     (of_job,) = cluster.state.volumes.values()
     assert sum(volume.is_for_all for volume in of_job.values()) == 1
     cluster.do(c.DeleteJob("web"))
-    assert not cluster.state.volumes
+    assert list(cluster.state.volumes) == ["retired/web"]

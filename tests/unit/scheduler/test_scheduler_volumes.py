@@ -29,6 +29,7 @@ def homes(state: ClusterState) -> dict[tuple[str, int, str], str]:
         (volume.group, volume.slot, volume.name): state.nodes[volume.node_id].name
         for of_job in state.volumes.values()
         for volume in of_job.values()
+        if not volume.is_retired
     }
 
 
@@ -136,24 +137,6 @@ def test_a_drain_leaves_it_until_the_deadline_and_then_it_waits() -> None:
     assert cluster.where("web") == {0: home}
 
 
-def test_the_job_takes_its_bindings_along_and_the_node_gives_them_up() -> None:
-    cluster = Cluster("a", "b")
-    cluster.submit(shop(2))
-    cluster.submit(job("other", one(mounts=data())))
-    cluster.settle()
-    assert len(homes(cluster.state)) == 2  # both jobs have a slot 0 of group g: see by job
-    assert len(cluster.state.volumes) == 2
-    cluster.do(c.DeleteJob("other"))
-    assert len(cluster.state.volumes) == 1
-    where = cluster.where("web")
-    gone = where[0]
-    cluster.down(gone)
-    cluster.do(c.RemoveNode(cluster.node(gone)))
-    cluster.settle()
-    assert len(cluster.live("web")) == 2
-    assert gone not in cluster.where("web").values()
-
-
 def test_volumes_on_different_nodes_are_never_mounted_empty() -> None:
     cluster = Cluster("a", "b")
     cluster.submit(shop(1, "u", placement=Placement(policy=PlacementPolicy.ROUNDROBIN)))
@@ -174,7 +157,7 @@ def test_volumes_on_different_nodes_are_never_mounted_empty() -> None:
     assert cluster.where("web") == {0: first}
 
 
-def test_what_no_remembered_version_mounts_is_forgotten() -> None:
+def test_volume_that_no_remembered_version_mounts_is_retired() -> None:
     cluster = Cluster("a", "b")
     for number in range(30):
         cluster.submit(shop(1, f"v{number}"))

@@ -9,7 +9,7 @@ import pytest
 
 from cube.model import commands as c
 from cube.model.lifecycle import Health, TaskState
-from cube.model.spec import CheckSpec, JobType, RestartCondition, RestartPolicy
+from cube.model.spec import CheckSpec, JobType
 from tests.fakes.worker_world import NODE, PORTS, World, in_world, tcp_check
 
 S = TaskState
@@ -43,25 +43,9 @@ def test_a_task_is_as_healthy_as_its_image_says() -> None:
     in_world(scenario)
 
 
-def test_one_that_turns_unhealthy_is_restarted_and_says_why() -> None:
+def test_failed_image_check_marks_the_task_and_restarts_nothing() -> None:
     async def scenario(world: World) -> None:
         [id_] = world.run(**CHECKED)
-        await world.until_state(id_, S.RUNNING)
-        world.host.judge(NODE, id_, Health.UNHEALTHY, "curl localhost → exit code 7")
-        task = await world.until_state(id_, S.PENDING)
-        assert (task.attempt, task.reason) == (2, "unhealthy")
-        assert task.message.startswith(
-            "check HEALTHCHECK: curl localhost → exit code 7; restarting"
-        )
-        task = await world.until_state(id_, S.RUNNING, attempt=2)
-        assert task.health is Health.UNKNOWN
-
-    in_world(scenario)
-
-
-def test_one_that_is_not_to_be_restarted_goes_on() -> None:
-    async def scenario(world: World) -> None:
-        [id_] = world.run(**CHECKED, restart=RestartPolicy(policy=RestartCondition.NEVER))
         await world.until_state(id_, S.RUNNING)
         world.host.judge(NODE, id_, Health.UNHEALTHY, "false → exit code 1")
         await world.until(lambda: world.task(id_).health is Health.UNHEALTHY)
@@ -122,7 +106,7 @@ def test_a_new_agent_hears_it_too_but_not_of_what_an_older_release_began() -> No
         for id_ in (new, old):
             world.host.judge(NODE, id_, Health.UNHEALTHY, "false → exit code 1")
         world.start_agent()
-        await world.until_state(new, S.PENDING)
+        await world.until(lambda: world.task(new).health is Health.UNHEALTHY)
         await world.pass_ms(120_000)
         assert (world.task(old).health, world.starts(old)) == (Health.NONE, 1)
 

@@ -5,7 +5,7 @@ export const by = ({ actor = "", by: name }) => (actor.startsWith("token:") ? ` 
 const JOB = {
   submitted: "was submitted", scaled: "was scaled", restarted: "was restarted", rolled_back: "was rolled back", stopped: "was stopped", started: "was started", deleted: "was removed",
   secret_changed: "has a new secret", config_changed: "has a new config", run_started: "run started", run_completed: "run completed", run_failed: "run failed", run_skipped: "run was skipped",
-  run_stopping: "run is stopping", run_stopped: "run was stopped",
+  run_stopping: "run is stopping", run_stopped: "run was stopped", volume_recovered: "has a lost volume back", volume_emptied: "starts again with an empty volume",
 };
 const JOB_STEPS = new Set(["removed", "run_removed"]); // what follows from another event, and tells nobody more
 const DEPLOYMENT = { running: "is rolling out", paused: "is paused", successful: "is running", failed: "failed", rolled_back: "was rolled back" };

@@ -1,0 +1,34 @@
+"""The question that comes before any command destroys or replaces data or a running application."""
+
+from __future__ import annotations
+
+import sys
+from collections.abc import Sequence
+
+import click
+
+from cube.cli.exits import FAILED, USAGE, CommandError, clean
+from cube.cli.output import note
+
+yes_option = click.option("-y", "--yes", is_flag=True, help="Do not ask for confirmation.")
+
+
+def confirm(action: str, consequences: Sequence[str] = (), *, yes: bool, hint: str = "") -> None:
+    """Return if the user agrees to `action`, such as "remove job shop", or has passed --yes.
+
+    Raises CommandError with exit code 2 if there is no terminal, and with 1 if the user declines.
+    """
+    if yes:
+        return
+    action, consequences = clean(action), [clean(line) for line in consequences]
+    if not sys.stdin.isatty():
+        raise CommandError(
+            USAGE,
+            f"there is no terminal to ask whether to {action}",
+            "\n".join(consequences),
+            hint or "the same command with --yes",
+        )
+    for line in consequences:
+        note(line)
+    if not click.confirm(f"{action[0].upper()}{action[1:]}?", err=True):
+        raise CommandError(FAILED, "nothing was changed")

@@ -1,0 +1,76 @@
+"""Read from running tasks, through the same sessions as `cube exec`."""
+
+from __future__ import annotations
+
+import contextlib
+import io
+import os
+import tarfile
+import threading
+
+from cube.client.client import Client
+from cube.client.errors import ApiProblem
+from cube.model.sessions import ExecOrder, FileOrder
+
+TAR_OVERHEAD_BYTES = 64 << 10
+
+
+def run_order(
+    client: Client,
+    task: str,
+    order: ExecOrder,
+    stdin: int | None,
+    stdout: int | None,
+    stderr: int | None,
+) -> int | None:
+    """Run an order in a task with these descriptors, and return its exit code. None discards output."""
+    with contextlib.ExitStack() as stack:
+        conversation = client.exec(task, order)
+        stack.callback(conversation.close)
+        nothing, (wake, unused) = os.open(os.devnull, os.O_RDWR), os.pipe()
+        for fd in (nothing, wake, unused):
+            stack.callback(os.close, fd)
+        outs = {1: nothing if stdout is None else stdout, 2: nothing if stderr is None else stderr}
+        return conversation.run(stdin, outs, wake, lambda: None).exit_code
+
+
+def capture(
+    client: Client, task: str, order: ExecOrder, bytes_max: int
+) -> tuple[int | None, bytes]:
+    """Return an order's exit code and the start of its output. The code is None if it was cut off."""
+    read, write = os.pipe()
+    output: list[bytes] = []
+
+    def listen() -> None:
+        with open(read, "rb") as pipe:
+            output.append(pipe.read(bytes_max))
+
+    listener = threading.Thread(target=listen, daemon=True)
+    listener.start()
+    code: int | None = None
+    try:
+        with contextlib.suppress(BrokenPipeError):
+            code = run_order(client, task, order, None, write, None)
+    finally:
+        os.close(write)
+        listener.join()
+    return code, output[0]
+
+
+def read_file(client: Client, task: str, path: str, bytes_max: int) -> bytes | None:
+    """Return a file of a container, or None if there is none.
+
+    Raises ValueError if it is too large or not a regular file, and ClientError.
+    """
+    order = ExecOrder(argv=("tar", "-cf", "-", path), files=FileOrder(action="get", path=path))
+    try:
+        _, archive = capture(client, task, order, bytes_max + TAR_OVERHEAD_BYTES)
+    except ApiProblem as problem:
+        if problem.status == 404:
+            return None
+        raise
+    with contextlib.suppress(tarfile.TarError), tarfile.open(fileobj=io.BytesIO(archive)) as tar:
+        header = tar.next()
+        if header is not None and header.isreg() and (file := tar.extractfile(header)):
+            return file.read()
+    raise ValueError(f"{path} is too large, or not a regular file")

@@ -1,0 +1,106 @@
+"""Compare the volumes of a job that is about to be submitted with those in the cluster."""
+
+from __future__ import annotations
+
+import contextlib
+from collections.abc import Iterator, Mapping, Sequence
+
+from cube.cli.files.stored_values import PendingValue
+from cube.cli.files.task_files import read_file
+from cube.client.client import Client
+from cube.client.errors import ApiProblem, ClientError
+from cube.model import copies
+from cube.model.spec import JobSpec, MountSpec
+from cube.model.stored import KIND_OF_MOUNT, StoredRef
+from cube.model.views.tasks import TaskView
+
+Copies = dict[str, PendingValue]  # by the file's name in its volume
+
+
+def volume_names(client: Client, job: str) -> set[str]:
+    """Return the names of the job's volumes, and of the unclaimed volumes on the nodes' disks."""
+    names = {one.name for one in client.volumes() if one.job == job} | _retired_names(client, job)
+    with contextlib.suppress(ApiProblem):  # groups that run everywhere have no records
+        groups = client.job(job).spec.get("groups")
+        for group in groups.values() if isinstance(groups, dict) else ():
+            names.update(str(mount.get("source")) for mount in group.get("mounts", ()))
+    for node in client.nodes():
+        if node.status == "ready":
+            with contextlib.suppress(ApiProblem):
+                items = client.node_volumes(node.name).items
+                names.update(item.name for item in items if not item.claims)
+    return names
+
+
+def _retired_names(client: Client, job: str) -> set[str]:
+    try:
+        return {one.name for one in client.volumes(retired=True) if one.job == job}
+    except ApiProblem:  # an older agent does not know the parameter
+        return set()
+
+
+def copy_conflicts(
+    client: Client, old: JobSpec | None, new: JobSpec, values: Sequence[PendingValue]
+) -> list[str]:
+    """Return a sentence for each writable file that has changed both here and in its volume."""
+    wanted = _copies_by_volume(new, {one.value.ref: one for one in values})
+    if not wanted:
+        return []
+    tasks = [task for task in (client.tasks(old.name) if old else ()) if task.state == "running"]
+    retired = _retired_names(client, new.name)
+    found: list[str] = []
+    for volume, files in wanted.items():
+        mounts = {
+            name: mount
+            for name, group in (old.groups.items() if old else ())
+            for mount in group.mounts
+            if mount.is_sticky and mount.source == volume
+        }
+        readers = {task.node_id: task for task in tasks if task.group in mounts}
+        try:
+            for task in readers.values():
+                found += _conflicts_in(client, task, mounts[task.group], files)
+        except (ClientError, ValueError):
+            readers = {}
+        if (mounts or volume in retired) and not readers:
+            found += [
+                f"{one.value.said} has changed here, and may have changed in volume {volume} too: "
+                "checking that takes a running task, an operator's token and a file of at most 4 MiB"
+                for one in files.values()
+                if one.stored is not None and one.is_changed
+            ]
+    return found
+
+
+def _copies_by_volume(spec: JobSpec, values: Mapping[StoredRef, PendingValue]) -> dict[str, Copies]:
+    found: dict[str, Copies] = {}
+    for group in spec.groups.values():
+        for mount in group.mounts:
+            volume = copies.volume_at(mount.copy_to, group.mounts) if mount.copy_to else None
+            if volume and (value := values.get(StoredRef(KIND_OF_MOUNT[mount.type], mount.source))):
+                found.setdefault(volume.source, {})[copies.name_in(volume, mount.target)] = value
+    return found
+
+
+def _conflicts_in(
+    client: Client, task: TaskView, volume: MountSpec, files: Copies
+) -> Iterator[str]:
+    directory = copies.directory_in_task(volume)
+    manifest = read_file(
+        client, task.id, f"{directory}/{copies.MANIFEST}", copies.MANIFEST_BYTES_MAX
+    )
+    base = copies.parse_manifest(manifest)
+    for name, one in files.items():
+        wanted = copies.digest_of(one.value.data)
+        if base.get(name) == wanted:
+            continue
+        data = read_file(client, task.id, f"{directory}/{name}", copies.FILE_BYTES_MAX)
+        present = None if data is None else copies.digest_of(data)
+        if (
+            present
+            and copies.copy_step(base.get(name), present, wanted) is copies.CopyStep.CONFLICT
+        ):
+            yield (
+                f"{one.value.said} has changed both here and in {task.name}; the task's version would be "
+                f"moved to {directory}/{copies.backup_name(name, present)}"
+            )

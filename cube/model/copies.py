@@ -1,0 +1,94 @@
+"""Secrets and configs that are copied into a volume, where the task may change them.
+
+This is how a writable `./dir` or `./file` of a compose file reaches a node. The copy goes into the volume
+that is mounted at `copy_to`. If that is the file's own target, the volume holds only that file.
+
+Before each start the driver does a three-way comparison of the job's file, the file in the volume, and the
+*base*, which is the content that it copied last. `cube run` does the same, to ask about conflicts.
+
+The digests of the bases are in a manifest in the volume. Tasks can change it like any other file there, so
+nothing in it is trusted.
+"""
+
+from __future__ import annotations
+
+import enum
+import hashlib
+from collections.abc import Iterable
+
+import msgspec
+
+from cube.model.spec import MOUNTS_MAX, MountSpec, MountType
+from cube.model.volumes import plain_path
+
+# A single file is bind-mounted by its path on the host. A task that could mount the same volume as a
+# directory could replace the file with a link to any path of the host, so their names are reserved.
+FILE_VOLUME_SUFFIX = ".cube-file"
+SINGLE_FILE = "file"  # the name of the file in such a volume
+# A task also mounts such a volume read-only below this path, so that `docker volume prune` sees it in use.
+FILE_VOLUMES = "/run/cube-files"
+MANIFEST = ".cube-copies"
+MANIFEST_BYTES_MAX = 256 << 10
+FILE_BYTES_MAX = 4 << 20  # a file that has grown beyond this is never replaced
+
+
+class CopyStep(enum.Enum):
+    KEEP = "keep"
+    WRITE = "write"
+    CONFLICT = "conflict"  # write, and keep the task's version under another name
+    DELETE = "delete"
+
+
+def copy_step(base: object, present: object, wanted: object) -> CopyStep:
+    """Decide what to do with one file. Each argument identifies a content; None means no file."""
+    if wanted in (base, present):
+        return CopyStep.KEEP
+    if wanted is None:
+        return CopyStep.DELETE if present == base else CopyStep.KEEP
+    return CopyStep.WRITE if present in (base, None) else CopyStep.CONFLICT
+
+
+def volume_at(path: str, mounts: Iterable[MountSpec]) -> MountSpec | None:
+    """Return the volume that is mounted at `path`."""
+    volumes = (mount for mount in mounts if mount.type is MountType.VOLUME)
+    return next((one for one in volumes if plain_path(one.target) == plain_path(path)), None)
+
+
+def is_file_volume(mount: MountSpec) -> bool:
+    return mount.type is MountType.VOLUME and mount.source.endswith(FILE_VOLUME_SUFFIX)
+
+
+def name_in(volume: MountSpec, target: str) -> str:
+    """Return the path, relative to the volume, of the copy that the task sees at `target`."""
+    if is_file_volume(volume):
+        return SINGLE_FILE
+    return plain_path(target).removeprefix(f"{plain_path(volume.target)}/")
+
+
+def directory_in_task(volume: MountSpec) -> str:
+    """Return the directory in which a task sees the whole volume."""
+    return (
+        f"{FILE_VOLUMES}/{volume.source}" if is_file_volume(volume) else plain_path(volume.target)
+    )
+
+
+def digest_of(data: bytes) -> str:
+    return hashlib.sha256(data).hexdigest()
+
+
+def backup_name(name: str, digest: str) -> str:
+    """Return the name under which the task's version of a file is kept after a conflict."""
+    return f"{name}.cube-saved-{digest[:8]}"
+
+
+def parse_manifest(data: bytes | None) -> dict[str, str]:
+    """Return the digests by file name, without names that lead out of the volume."""
+    try:
+        found = msgspec.json.decode(data or b"{}", type=dict[str, str])
+    except (msgspec.MsgspecError, ValueError):
+        return {}
+    return {
+        name: digest
+        for name, digest in list(found.items())[:MOUNTS_MAX]
+        if name.isprintable() and {"", ".", ".."}.isdisjoint(name.split("/"))
+    }

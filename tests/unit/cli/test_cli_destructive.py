@@ -1,0 +1,270 @@
+"""No command destroys or replaces data, or a running application, without asking.
+
+Every command and every writing route must be in one of the tables, so a new one needs a decision.
+"""
+
+from __future__ import annotations
+
+import os
+import subprocess
+import sys
+from collections.abc import AsyncIterator, Iterator
+from dataclasses import dataclass
+from pathlib import Path
+
+import click
+import pytest
+
+from cube.adapters.trust.authority import X509Certificates
+from cube.adapters.trust.envelope import seal_envelope
+from cube.api.routes import ROUTES
+from cube.cli.confirm import confirm
+from cube.cli.exits import FAILED, USAGE, CommandError
+from cube.cli.root import make_root
+from cube.client.contexts import Context, Contexts
+from cube.model import commands as c
+from cube.model.ids import ClusterId
+from cube.model.lifecycle import NodeStatus
+from cube.model.trust import TokenRole
+from cube.services.joining.keyring import first_gossip_key
+from tests.builders import TERM, World, job_spec, node_facts
+from tests.command_line import Done, Typed, cube
+from tests.data_dirs import make_data_dir
+from tests.fakes.keys import NODE_KEYS
+from tests.fakes.served import Served, served
+from tests.unit.api.passing import create_token
+from tests.unit.api.test_api_auth import IDS
+from tests.unit.cli.test_cli_images import ONE, push
+
+# Command → arguments with which it would destroy or replace something in the `scene` below.
+ASKS = {
+    "agent uninstall": "--stop-tasks",
+    "cluster recover": "--data-dir survivor",
+    "cluster rotate-ca": "--detach",
+    "config rm": "unused",
+    "context rm": "other",
+    "cp": "shop.web.0:/etc/passwd existing",
+    "image rm": "shop/web:1",
+    "login": "{url} --context other",
+    "node drain": "n1 --detach",
+    "node rm": "n2",
+    "raft snapshot save": "existing",
+    "rm": "shop --detach",
+    "rollback": "vault --detach",
+    "run": "--detach --name shop -- true",
+    "secret rm": "unused",
+    "token rm": IDS[TokenRole.VIEWER],
+    "volume recover": "lost --empty",
+    "volume rm": "unclaimed",
+}
+# Why a command need not ask → the commands.
+DOES_NOT_ASK = {
+    "it only reads": """
+        completion, config ls, config show, config versions, context ls, context show,
+        cluster join-token ls, deployment ls, deployment show, deployment watch, events, image ls,
+        image show, job convert, job init,
+        job ls, job runs, job show, job validate, job versions, logs, node, node ls, node show, plan, ps,
+        raft members, raft snapshot inspect, secret ls, secret show, service ls, service resolve, status,
+        task show, token ls, top, ui, version, volume ls, why""",
+    "it only adds, and refuses to overwrite": """
+        agent, agent install, cluster join-token, cluster new-secret, debug bundle, dev, job trigger,
+        token create""",
+    "it refuses a directory that has data, or with --force moves the data aside": """
+        cluster restore, raft snapshot restore""",
+    "it makes a new version, and the previous one is kept": """
+        config set, deployment fail, deployment promote, image push, restart, scale, secret set,
+        update""",
+    "its only purpose is to stop, move or signal tasks, and their job and volumes stay": """
+        rebalance, stop, task restart, task signal, task stop""",
+    "another command undoes it": """
+        cluster join-token rm, cluster settings, context use, deployment pause, deployment resume,
+        node cordon, node label, node uncordon, node undrain, raft transfer, start""",
+    "it removes only caches and keys that Cube replaces by itself": "cluster rotate-keys, node gc",
+    "the user names the program that it runs": "exec",
+}
+# The API does not ask: a client that sends a request means it. Route → the command that asks first.
+DESTRUCTIVE_ROUTES = {
+    "DELETE /v1/configs/{name}": "config rm",
+    "DELETE /v1/images/{image:.+}": "image rm",
+    "DELETE /v1/jobs/{job}": "rm",
+    "DELETE /v1/nodes/{node}": "node rm",
+    "DELETE /v1/nodes/{node}/volumes/{name}": "volume rm",
+    "DELETE /v1/secrets/{name}": "secret rm",
+    "DELETE /v1/tokens/{name}": "token rm",
+    "DELETE /tasks/{task}": "rm",
+    "DELETE /v2/{name}/blobs/{digest}": "image rm",
+    "DELETE /v2/{name}/manifests/{reference}": "image rm",
+    "POST /tasks": "run",
+    "POST /v1/cluster/rotate-ca": "cluster rotate-ca",
+    "POST /v1/jobs": "run",
+    "POST /v1/jobs/{job}/rollback": "rollback",
+    "POST /v1/volumes/recover": "volume recover",
+    "PUT /v1/nodes/{node}/drain": "node drain",
+}
+# Routes behind the commands of DOES_NOT_ASK.
+HARMLESS_ROUTES = """
+    DELETE /v1/cluster/join-tokens/{name}, DELETE /v1/tasks/{task}, POST /v1/cluster/join-tokens,
+    POST /v1/cluster/rotate-keys, POST /v1/configs, POST /v1/deployments/{deployment}/fail,
+    POST /v1/deployments/{deployment}/pause, POST /v1/deployments/{deployment}/promote,
+    POST /v1/deployments/{deployment}/resume, POST /v1/jobs/plan, POST /v1/jobs/validate,
+    POST /v1/jobs/{job}/restart, POST /v1/jobs/{job}/run,
+    POST /v1/jobs/{job}/scale, POST /v1/jobs/{job}/start, POST /v1/jobs/{job}/stop,
+    POST /v1/nodes/{node}/gc, POST /v1/nodes/{node}/plan,
+    POST /v1/raft/snapshot, POST /v1/raft/transfer, POST /v1/rebalance,
+    POST /v1/secrets, POST /v1/secrets/{name}/compare, POST /v1/sign-in, POST /v1/sign-in/codes,
+    POST /v1/tasks/{task}/restart, POST /v1/tasks/{task}/signal, POST /v1/tokens, PUT /v1/cluster/settings,
+    PUT /v1/configs/{name}, PUT /v1/nodes/{node}/eligibility, PUT /v1/nodes/{node}/labels,
+    PUT /v1/secrets/{name}, PUT /v2/{name}/manifests/{reference}, POST /v2/{name}/blobs/uploads/,
+    PATCH /v2/{name}/blobs/uploads/{upload}, PUT /v2/{name}/blobs/uploads/{upload},
+    DELETE /v2/{name}/blobs/uploads/{upload}"""
+
+
+def names_in(text: str) -> list[str]:
+    return [name.strip() for name in text.split(",")]
+
+
+def every_command(group: click.Group, prefix: str = "") -> Iterator[str]:
+    context = click.Context(group)
+    for name in group.list_commands(context):
+        command = group.get_command(context, name)
+        if isinstance(command, click.Group):
+            yield from every_command(command, f"{prefix}{name} ")
+        if not isinstance(command, click.Group) or command.invoke_without_command:
+            yield prefix + name
+
+
+def test_every_command_is_classified_once() -> None:
+    classified = [*ASKS, *(name for text in DOES_NOT_ASK.values() for name in names_in(text))]
+    assert sorted(classified) == sorted(every_command(make_root()))
+
+
+def test_every_writing_route_is_classified_once() -> None:
+    writing = [
+        f"{route.method} {route.path}"
+        for route in ROUTES
+        if route.method not in ("GET", "HEAD", "OPTIONS")
+        and not route.path.startswith("/v1/internal/")
+    ]
+    classified = [*DESTRUCTIVE_ROUTES, *names_in(HARMLESS_ROUTES)]
+    assert sorted(classified) == sorted(writing)
+    assert set(DESTRUCTIVE_ROUTES.values()) <= ASKS.keys()
+
+
+@dataclass
+class Scene:
+    api: Served
+    directory: Path
+
+    async def run(self, line: str) -> Done:
+        words = line.format(url=f"http://{self.api.address}").split()
+        return await cube(self.api, *words, cwd=self.directory, XDG_CONFIG_HOME=str(self.directory))
+
+    def contents(self) -> object:
+        """Return everything that a command could change."""
+        files = {
+            path: path.read_bytes()
+            for path in self.directory.rglob("*")
+            if path.is_file() and path.name != "lock"
+        }
+        return self.api.world.state.index, dict(self.api.local_tasks.volumes), files
+
+
+def database(volume: str) -> dict[str, object]:
+    mounts = [{"type": "volume", "source": volume, "target": "/data"}]
+    return {"driver": "docker", "image": "db", "ports": {}, "mounts": mounts}
+
+
+@pytest.fixture
+async def scene(tmp_path: Path) -> AsyncIterator[Scene]:
+    """Only n1 is up. n2 is down with a volume, and n3 was removed with one."""
+    world = World(*(node_facts(f"n{number}", number) for number in (1, 2, 3)))
+    world.running(job_spec("shop"), "n1")
+    world.running(job_spec("blog", db=database("posts")), "n2")
+    world.running(job_spec("wiki", db=database("lost")), "n3")
+    for name in ("n2", "n3"):
+        world.do(c.SetNodeStatus(TERM, world.state.node_names[name], NodeStatus.DOWN, "gone"))
+    world.do(c.RemoveNode(world.state.node_names["n3"]))
+    authority = X509Certificates()
+    ca_pem = authority.make_ca(ClusterId("cluster-1"), authority.make_key(), world.now_ms)
+    world.do(c.InitTrust(ca_pem, b"sealed", b"h" * 32, first_gossip_key(NODE_KEYS, seal_envelope)))
+    world.do(create_token(TokenRole.VIEWER))
+    push(world, ONE, "1")
+    (tmp_path / "existing").write_text("mine")
+    make_data_dir(tmp_path / "survivor")
+    other = Context(name="other", addresses=("https://other:7700",), cluster_id="another")
+    Contexts({"XDG_CONFIG_HOME": str(tmp_path)}).save(other, "", "its-token")
+    async with served(world) as api:
+        api.local_tasks.volumes["unclaimed"] = True
+        for kind in ("secret", "config"):
+            await cube(api, kind, "set", "unused", stdin="value")
+        await cube(api, "secret", "set", "password", stdin="old")
+        world.submit(job_spec("vault", web={"env": {"PASSWORD": {"secret": "password"}}}))
+        await cube(api, "secret", "set", "password", stdin="rotated")
+        yield Scene(api, tmp_path)
+
+
+@pytest.mark.parametrize("command", ASKS)
+async def test_without_a_terminal_it_exits_with_2_and_changes_nothing(
+    scene: Scene, command: str
+) -> None:
+    before = scene.contents()
+    done = await scene.run(f"{command} {ASKS[command]}")
+    assert (done.code, "there is no terminal to ask whether to" in done.err) == (USAGE, True), (
+        done.err
+    )
+    assert "--yes" in done.err
+    assert scene.contents() == before
+
+
+# These need a host, a real task or a real cluster; tests/e2e and tests/faults run them with --yes.
+NEED_MORE = ("agent uninstall", "cluster rotate-ca", "cp", "raft snapshot save")
+
+
+@pytest.mark.parametrize("command", [name for name in ASKS if name not in NEED_MORE])
+async def test_with_yes_it_goes_ahead(scene: Scene, command: str) -> None:
+    before = scene.contents()
+    done = await scene.run(f"{command} --yes {ASKS[command]}")
+    assert scene.contents() != before, done.err
+
+
+@pytest.mark.parametrize("typed", ["\n", "n\n", "what?\n\n"])
+def test_at_a_terminal_only_yes_is_consent(monkeypatch: pytest.MonkeyPatch, typed: str) -> None:
+    monkeypatch.setattr(sys, "stdin", Typed(f"{typed}y\n"))
+    with pytest.raises(CommandError) as refusal:
+        confirm("remove it", yes=False)
+    assert refusal.value.code == FAILED
+    confirm("remove it", yes=False)
+
+
+@pytest.mark.parametrize("failing_rename", [1, 2])
+def test_interrupted_login_keeps_the_previous_context(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, failing_rename: int
+) -> None:
+    contexts = Contexts({"XDG_CONFIG_HOME": str(tmp_path)})
+    context = Context(name="prod", addresses=("https://prod:7700",))
+    contexts.save(context, "", "old")
+    rename, calls = os.rename, iter(range(1, 9))
+
+    def fail_once(source: Path, target: Path) -> None:
+        if next(calls) == failing_rename:
+            raise KeyboardInterrupt
+        rename(source, target)
+
+    monkeypatch.setattr(os, "rename", fail_once)
+    with pytest.raises(KeyboardInterrupt):
+        contexts.save(context, "", "new")
+    assert (contexts.names(), contexts.token("prod")) == (["prod"], "old")
+    contexts.save(context, "", "new")
+    assert (os.listdir(tmp_path / "cube" / "contexts"), contexts.token("prod")) == (["prod"], "new")
+
+
+@pytest.mark.parametrize("name", ["tasks", "raft", "blobs"])
+def test_agent_refuses_a_directory_whose_contents_it_would_take_over(
+    tmp_path: Path, name: str
+) -> None:
+    (tmp_path / name / "arriving").mkdir(parents=True)
+    (tmp_path / name / "arriving" / "mine").write_text("mine")
+    command = [sys.executable, "-m", "cube", "agent", "--insecure", "--data-dir", str(tmp_path)]
+    done = subprocess.run(command, capture_output=True, text=True, timeout=60, check=False)
+    assert (done.returncode, f"but contains {name}/" in done.stderr) == (USAGE, True)
+    assert os.listdir(tmp_path) == [name]

@@ -1,0 +1,46 @@
+"""Health checks and migrations restart nothing unless the file asks for it."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import pytest
+
+from cube.model.warnings import warnings
+from tests.unit.compose.composing import composed, service, service_errors
+
+
+@pytest.mark.parametrize("restart", ["no", "always", "unless-stopped", "on-failure"])
+def test_healthcheck_only_marks_the_task(restart: str) -> None:
+    [check] = service({"restart": restart, "healthcheck": {"test": "true"}}).checks
+    assert check.on_failure == "ignore"
+
+
+def test_healthcheck_restarts_on_request() -> None:
+    [check] = service({"healthcheck": {"test": "true", "x-cube": {"on_failure": "restart"}}}).checks
+    assert check.on_failure == "restart"
+    assert service_errors({"healthcheck": {"test": "true", "x-cube": {"on_failure": "reboot"}}})
+
+
+@pytest.mark.parametrize(
+    ("keys", "policy"),
+    [
+        ({}, "never"),
+        ({"deploy": {"replicas": 1}}, "never"),
+        ({"restart": "on-failure:2"}, "on-failure"),
+        ({"deploy": {"restart_policy": {"condition": "on-failure"}}}, "on-failure"),
+        ({"x-cube": {"restart": {"policy": "on-failure"}}}, "on-failure"),
+    ],
+)
+def test_migration_is_retried_only_on_request(keys: dict[str, Any], policy: str) -> None:
+    waits = {"migrate": {"condition": "service_completed_successfully"}}
+    services = {"migrate": {"image": "x", **keys}, "web": {"image": "x", "depends_on": waits}}
+    assert composed({"services": services}).spec.groups["migrate"].restart.policy == policy
+
+
+@pytest.mark.parametrize(("replicas", "count"), [(1, 0), (2, 1)])
+def test_replicas_that_share_a_volume_get_a_warning(replicas: int, count: int) -> None:
+    mounts = {"image": "x", "volumes": ["media:/media"]}
+    services = {"web": {**mounts, "deploy": {"replicas": replicas}}, "nginx": mounts}
+    spec = composed({"services": services, "volumes": {"media": None}}).spec
+    assert sum("tasks run on the one node" in text for text in warnings(spec)) == count

@@ -1,0 +1,60 @@
+"""Files that are copied into volumes: the three-way comparison, and what a job may ask for."""
+
+from __future__ import annotations
+
+import json
+
+import pytest
+
+from cube.model.copies import CopyStep, copy_step, parse_manifest
+from cube.model.errors import BadConfig
+from cube.model.jobfile.read import parse_tree
+
+
+@pytest.mark.parametrize(
+    ("base", "present", "wanted", "step"),
+    [
+        (None, None, "a", CopyStep.WRITE),
+        ("a", "a", "b", CopyStep.WRITE),
+        ("a", None, "b", CopyStep.WRITE),
+        ("a", "task", "a", CopyStep.KEEP),
+        ("a", None, "a", CopyStep.KEEP),
+        ("a", "b", "b", CopyStep.KEEP),
+        ("a", "task", None, CopyStep.KEEP),
+        ("a", "a", None, CopyStep.DELETE),
+        ("a", "task", "b", CopyStep.CONFLICT),
+        (None, "task", "b", CopyStep.CONFLICT),
+    ],
+)
+def test_copy_step(
+    base: str | None, present: str | None, wanted: str | None, step: CopyStep
+) -> None:
+    assert copy_step(base, present, wanted) is step
+
+
+def test_manifest_cannot_name_files_outside_its_volume() -> None:
+    names = ["ok/file", "../x", "/etc/passwd", "a/../../x", "", "a\0b"]
+    assert list(parse_manifest(json.dumps(dict.fromkeys(names, "d")).encode())) == ["ok/file"]
+    assert parse_manifest(b"[1") == {}
+
+
+@pytest.mark.parametrize(
+    ("volume", "target", "copy_to"),
+    [
+        ("data", "/data/file", "/elsewhere"),
+        ("data", "/etc/file", "/data"),
+        ("data", "/data", "/data"),
+        # As a directory, the task could replace the file with a link to a path of the host.
+        ("data.cube-file", "/data/file", "/data"),
+        ("data.cube-file", "/etc/file", ""),
+    ],
+)
+def test_copy_without_a_fitting_volume_is_refused(volume: str, target: str, copy_to: str) -> None:
+    mounts = [
+        {"type": "volume", "source": volume, "target": "/data"},
+        {"type": "config", "source": "settings", "target": target, "copy_to": copy_to},
+    ]
+    with pytest.raises(BadConfig):
+        parse_tree(
+            {"name": "a", "type": "service", "groups": {"g": {"image": "x", "mounts": mounts}}}
+        )
