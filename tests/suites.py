@@ -42,6 +42,7 @@ QUICK = Suite(
 )
 
 _SLOW_FIRST = (
+    "application",
     "faults",
     "e2e",
     "security",

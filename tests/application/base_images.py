@@ -1,0 +1,148 @@
+"""The base images of the application, made from Debian's packages and PyPI without a registry.
+
+Each behaves like the official image of its name: user, volume, entrypoint and stop signal. Packages are
+only unpacked, which takes seconds. The file systems are cached in ~/.cache/cube-tests.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import hashlib
+import io
+import re
+import shutil
+import subprocess
+import sys
+import tempfile
+from dataclasses import dataclass
+from pathlib import Path
+
+import docker
+
+HERE = Path(__file__).parent
+REQUIREMENTS = HERE / "notes" / "app" / "requirements.txt"
+ENTRYPOINT = HERE / "postgres-entrypoint"
+COMMON = ("dash", "coreutils", "libc-bin")
+# Dependencies that only installation scripts or PostgreSQL's JIT compiler use.
+UNUSED = re.compile(
+    r"(libllvm|libz3|perl|libperl|locales|dpkg|debconf|postgresql-(client-)?common)"
+)
+PATH = "/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin"
+ACCOUNTS = {"root": 0, "www-data": 33, "redis": 998, "postgres": 999}
+
+
+@dataclass(frozen=True)
+class BaseImage:
+    packages: tuple[str, ...]
+    changes: tuple[str, ...] = ()  # Dockerfile instructions
+
+
+POSTGRES, REDIS, NGINX, DJANGO = "base/postgres:15", "base/redis:7", "base/nginx:1", "base/django:5"
+IMAGES = {
+    POSTGRES: BaseImage(
+        ("postgresql", "gosu", "bash"),
+        (
+            "ENV PGDATA=/var/lib/postgresql/data",
+            "VOLUME /var/lib/postgresql/data",
+            "STOPSIGNAL SIGINT",
+            'ENTRYPOINT ["postgres-entrypoint"]',
+            'CMD ["postgres"]',
+        ),
+    ),
+    REDIS: BaseImage(
+        ("redis-server", "gosu"),
+        (
+            "VOLUME /data",
+            "WORKDIR /data",
+            'CMD ["sh", "-c", "chown redis . && exec gosu redis redis-server --protected-mode no"]',
+        ),
+    ),
+    NGINX: BaseImage(("nginx",), ("STOPSIGNAL SIGQUIT", 'CMD ["nginx", "-g", "daemon off;"]')),
+    DJANGO: BaseImage(("python3", "curl", "passwd", "tzdata")),
+}
+
+
+def import_image(engine: str, name: str) -> None:
+    """Add one of IMAGES to an engine. The first call on a machine downloads the packages."""
+    repository, tag = name.split(":")
+    dockerfile = "\n".join([f"FROM {name}", f"ENV PATH={PATH} LANG=C.UTF-8", *IMAGES[name].changes])
+    with contextlib.closing(docker.APIClient(base_url=engine, timeout=300)) as client:
+        client.import_image_from_file(str(_cached(name)), repository, tag)
+        steps = list(
+            client.build(fileobj=io.BytesIO(dockerfile.encode()), tag=name, rm=True, decode=True)
+        )
+    assert not any("error" in step for step in steps), steps
+
+
+def _cached(name: str) -> Path:
+    recipe = b"".join(path.read_bytes() for path in (Path(__file__), REQUIREMENTS, ENTRYPOINT))
+    cache = Path.home() / ".cache" / "cube-tests" / hashlib.sha256(recipe).hexdigest()[:12]
+    archive = cache / f"{name.replace('/', '-').replace(':', '-')}.tar"
+    if not archive.exists():
+        cache.mkdir(parents=True, exist_ok=True)
+        with tempfile.TemporaryDirectory() as work:
+            tree = Path(work, "tree")
+            _unpack(IMAGES[name].packages, Path(work), tree, cache / "lists")
+            _configure(name, tree)
+            _run("tar", "-cf", f"{archive}.new", "-C", tree, ".")
+        Path(f"{archive}.new").rename(archive)
+    return archive
+
+
+def _unpack(packages: tuple[str, ...], work: Path, tree: Path, lists: Path) -> None:
+    """Unpack packages and their dependencies, without touching this machine's package database."""
+    apt = ["apt-get", "-qq", f"-oDir::State::lists={lists}", f"-oDir::Cache={work}"]
+    apt += ["-oDir::State::status=/dev/null", "-oDebug::NoLocking=1"]
+    if not any(lists.glob("*Packages*")):
+        (lists / "partial").mkdir(parents=True, exist_ok=True)
+        _run(*apt, "update")
+    plan = _run(*apt, "install", "--simulate", "--no-install-recommends", *COMMON, *packages)
+    wanted = [name for name in re.findall(r"^Inst (\S+)", plan, re.M) if not UNUSED.match(name)]
+    _run(*apt, "download", *wanted, cwd=work)
+    for package in sorted(work.glob("*.deb")):
+        _run("dpkg-deb", "--extract", package, tree)
+    for unused in ("doc", "man", "locale", "info"):
+        shutil.rmtree(tree / "usr" / "share" / unused, ignore_errors=True)
+
+
+def _configure(name: str, tree: Path) -> None:
+    """Do what the packages' installation scripts and the official Dockerfile would."""
+    for directory in ("tmp", "run", "run/postgresql", "var/log/nginx", "var/lib/nginx"):
+        (tree / directory).mkdir(parents=True, exist_ok=True)
+        (tree / directory).chmod(0o1777)
+    shutil.rmtree(tree / "var" / "run", ignore_errors=True)
+    (tree / "var" / "run").symlink_to("../run")
+    programs = tree / "usr" / "local" / "bin"
+    programs.mkdir(parents=True, exist_ok=True)
+    passwd = "".join(f"{user}:x:{id_}:{id_}::/:/bin/sh\n" for user, id_ in ACCOUNTS.items())
+    (tree / "etc" / "passwd").write_text(passwd)
+    (tree / "etc" / "group").write_text(
+        "".join(f"{user}:x:{id_}:\n" for user, id_ in ACCOUNTS.items())
+    )
+    if name == POSTGRES:
+        shutil.copy(ENTRYPOINT, programs)
+        for program in tree.glob("usr/lib/postgresql/*/bin/*"):
+            (programs / program.name).symlink_to(Path("/", program.relative_to(tree)))
+        for bitcode in tree.glob("usr/lib/postgresql/*/lib/bitcode"):
+            shutil.rmtree(bitcode)
+    elif name == NGINX:
+        settings = tree / "etc" / "nginx" / "nginx.conf"
+        settings.write_text(settings.read_text().replace("processes auto", "processes 1"))
+        (tree / "var/log/nginx/access.log").symlink_to("/dev/stdout")
+        (tree / "var/log/nginx/error.log").symlink_to("/dev/stderr")
+    elif name == DJANGO:
+        python = (tree / "usr" / "bin" / "python3").readlink().name
+        target = tree / "usr" / "local" / "lib" / python / "dist-packages"
+        pip = [sys.executable, "-m", "pip", "install", "-q", "--no-compile", "--only-binary=:all:"]
+        version = python.removeprefix("python")
+        _run(*pip, f"--python-version={version}", f"--target={target}", "-r", REQUIREMENTS)
+        for translations in list(target.glob("django/contrib/**/locale")):
+            shutil.rmtree(translations)
+        libraries = (f"/usr/lib/{python}", f"/usr/local/lib/{python}")
+        _run("chroot", tree, "/usr/bin/python3", "-m", "compileall", "-q", *libraries)
+
+
+def _run(*command: str | Path, cwd: Path | None = None) -> str:
+    done = subprocess.run(command, cwd=cwd, capture_output=True, text=True, check=False)
+    assert done.returncode == 0, f"{command}: {done.stdout}{done.stderr}"
+    return done.stdout

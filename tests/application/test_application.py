@@ -1,0 +1,179 @@
+"""A team's ordinary compose file on three hosts: Django, PostgreSQL, Redis, a worker and nginx."""
+
+from __future__ import annotations
+
+import contextlib
+import http.client
+import json
+import os
+import shutil
+import signal
+import subprocess
+import sys
+from collections.abc import Iterator
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from tests.application.base_images import DJANGO, HERE, NGINX, POSTGRES, REDIS, import_image
+from tests.e2e.harness import ROOT, wait_for
+from tests.faults.networked import Networked, networked
+
+pytestmark = [pytest.mark.e2e, pytest.mark.root, pytest.mark.docker, pytest.mark.timeout(1200)]
+
+HOSTS = (1, 2, 3)
+PRODUCTION_PORT, STAGING_PORT = 8080, 8081
+FILES = ("-f", "compose.yaml", "-f", "compose.cube.yaml")
+COMMAND_TIMEOUT_S = 420
+FAILING_MIGRATION = """
+from django.db import migrations
+
+class Migration(migrations.Migration):
+    dependencies = [("notes", "0001_initial")]
+    operations = [migrations.RunSQL("SELECT no_such_function()")]
+"""
+
+
+@dataclass
+class Team:
+    """A developer with a checkout on the first host, and clients outside the cluster."""
+
+    cluster: Networked
+    checkout: Path
+
+    def cube(self, *words: str, code: int = 0, stdin: str = "", **variables: str) -> str:
+        """Run a command without a terminal, and return all that it printed."""
+        first = self.cluster.agents[0]
+        where = {"CUBE_ADDR": first.where, "CUBE_DATA_DIR": str(first.directory)}
+        done = subprocess.run(
+            self.cluster.network.wrap(1, [sys.executable, "-m", "cube", *words]),
+            cwd=self.checkout,
+            env={**os.environ, "PYTHONPATH": str(ROOT), **where, **variables},
+            input=stdin,
+            stdout=subprocess.PIPE,
+            stderr=subprocess.STDOUT,
+            text=True,
+            timeout=COMMAND_TIMEOUT_S,
+            check=False,
+        )
+        print(f"$ cube {' '.join(words)}\n{done.stdout}")
+        assert done.returncode == code
+        return done.stdout
+
+    def request(self, port: int, method: str, path: str) -> tuple[int, str]:
+        network = self.cluster.network
+        connection = http.client.HTTPConnection("notes.example.com")
+        connection.sock = network.dial(network.address(2), port, 30)
+        with contextlib.closing(connection):
+            connection.request(method, path)
+            response = connection.getresponse()
+            return response.status, response.read().decode()
+
+    def get_json(self, port: int, path: str) -> Any:
+        status, body = self.request(port, "GET", path)
+        assert status == 200, body
+        return json.loads(body)
+
+    def tasks(self, group: str) -> list[dict[str, Any]]:
+        """Return all tasks of a production group, ended ones too."""
+        items = json.loads(self.cube("ps", "notes", "--all", "-o", "json"))["items"]
+        return [task for task in items if task["group"] == group]
+
+    @contextlib.contextmanager
+    def load(self) -> Iterator[dict[str, Any]]:
+        """Write notes through every host. Afterwards the dict holds the report of `load`."""
+        urls = [f"http://{self.cluster.network.address(host)}:{PRODUCTION_PORT}" for host in HOSTS]
+        with self.cluster.network.outside():
+            clients = subprocess.Popen(
+                [sys.executable, HERE / "load", "--seconds=1200", "--pause=0.5", *urls],
+                stdout=subprocess.PIPE,
+            )
+        report: dict[str, Any] = {}
+        try:
+            yield report
+        finally:
+            clients.send_signal(signal.SIGINT)
+            report.update(json.loads(clients.communicate(timeout=COMMAND_TIMEOUT_S)[0]))
+            print(report)
+
+
+@pytest.fixture
+def team(tmp_path: Path) -> Iterator[Team]:
+    if not shutil.which("apt-get") or not shutil.which("docker"):
+        pytest.skip("needs apt-get and docker's command line")
+    with networked(len(HOSTS)) as cluster:
+        import_image(cluster.network.engine(1), DJANGO)  # the others get it with the built images
+        for host in HOSTS:
+            for name in (POSTGRES, REDIS, NGINX):
+                import_image(cluster.network.engine(host), name)
+        yield Team(cluster, shutil.copytree(HERE / "notes", tmp_path / "notes"))
+
+
+def test_application_is_deployed_updated_and_staged_without_losing_a_write(team: Team) -> None:
+    start_the_unchanged_file(team)
+    output = team.cube("run", *FILES)
+    assert "all 2 tasks run on the one node that has the shared volume notes_media" in output
+    with team.load() as report:
+        roll_out_a_new_image(team)
+        roll_back_a_failing_migration(team)
+        run_staging_beside_production(team)
+        keep_a_rotated_secret(team)
+    assert (report["failed"], report["missing"]) == (0, 0)
+    assert report["releases"].keys() == {"1", "2"}
+    query = ("psql", "-U", "notes", "-Atc", "SELECT count(*) FROM notes_note")
+    assert int(team.cube("exec", "notes.db.0", "--", *query)) == report["acknowledged"] + 1
+
+
+def start_the_unchanged_file(team: Team) -> None:
+    output = team.cube("run", "--build", "compose.yaml")
+    assert "cannot be placed" not in output
+    assert team.request(PRODUCTION_PORT, "POST", "/notes/first")[0] == 200
+    assert team.request(PRODUCTION_PORT, "GET", "/static/notes.css")[0] == 200
+    assert team.request(PRODUCTION_PORT, "POST", "/export/first")[0] == 202
+    wait_for(
+        "nginx serves the worker's file",
+        lambda: team.request(PRODUCTION_PORT, "GET", "/media/first.txt")[0] == 200,
+    )
+
+
+def roll_out_a_new_image(team: Team) -> None:
+    team.cube("run", "--build", *FILES, RELEASE="2")
+    assert team.get_json(PRODUCTION_PORT, "/")["release"] == "2"
+
+
+def roll_back_a_failing_migration(team: Team) -> None:
+    before = {task["id"] for task in team.tasks("migrate")}
+    migration = team.checkout / "app" / "notes" / "migrations" / "0002_fails.py"
+    migration.write_text(FAILING_MIGRATION)
+    output = team.cube("run", "--build", *FILES, RELEASE="3", code=1)
+    migration.unlink()
+    assert "rolled back" in output
+    assert "no_such_function" in output
+    new = [task for task in team.tasks("migrate") if task["id"] not in before]
+    assert [(task["state"], task["attempt"]) for task in new] == [("failed", 1)]
+    assert team.get_json(PRODUCTION_PORT, "/")["release"] == "2"
+
+
+def run_staging_beside_production(team: Team) -> None:
+    before = json.loads(team.cube("status", "notes", "-o", "json"))["version"]
+    team.cube(
+        "run", "--build", "compose.yaml", COMPOSE_PROJECT_NAME="staging", PORT=str(STAGING_PORT)
+    )
+    assert team.request(STAGING_PORT, "POST", "/notes/staged")[0] == 200
+    assert team.get_json(STAGING_PORT, "/notes") == ["staged"]
+    assert "staged" not in team.get_json(PRODUCTION_PORT, "/notes")
+    assert json.loads(team.cube("status", "notes", "-o", "json"))["version"] == before
+
+
+def keep_a_rotated_secret(team: Team) -> None:
+    team.cube("stop", "staging")
+    team.cube("secret", "set", "staging_django_key", stdin="rotated")
+    staging = ("--project", "staging", "compose.yaml")
+    expected = "secret staging_django_key v2 was set manually"
+    assert expected in team.cube("plan", *staging, code=1, PORT=str(STAGING_PORT))
+    assert expected in team.cube("run", *staging, code=2, PORT=str(STAGING_PORT))
+    assert (
+        json.loads(team.cube("secret", "show", "staging_django_key", "-o", "json"))["version"] == 2
+    )
