@@ -134,6 +134,8 @@ class Watch:
             return self.awaits_promotion
         if job.status in ("stopping", "stopped"):
             return False  # which the caller tells
+        # The task that failed the deployment may have ended after the tasks were listed.
+        self._every = self._client.tasks(self._job)
         if found.status == "failed":
             newest = self._client.deployment(found.job)
             if newest.rolls_back == found.version:

@@ -137,6 +137,20 @@ def test_what_has_failed_says_its_last_words(capsys: pytest.CaptureFixture[str])
     ]
 
 
+@pytest.mark.parametrize("status", ["failed", "rolled_back", "paused"])
+def test_output_is_shown_if_the_task_fails_between_two_requests(status: str) -> None:
+    class FailsMeanwhile(Agent):
+        def deployment(self, name: str) -> DeploymentView:
+            self.found = (task("t1", state="failed"),)
+            return super().deployment(name)
+
+    agent = FailsMeanwhile({"status": status})
+    agent.found = (task("t1"),)
+    with pytest.raises(CommandError) as raised:
+        watch(agent, msgspec.structs.replace(JOB, groups={"g": GroupCounts(2)}))
+    assert "last output of j.g.0" in raised.value.why
+
+
 def test_while_a_version_is_rolled_back_its_failure_is_told_once(
     monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
