@@ -175,17 +175,20 @@ async def test_a_voter_that_is_not_up_is_not_added(cluster: Cluster) -> None:
 
 async def test_without_a_quorum_nothing_is_promised(cluster: Cluster) -> None:
     await cluster.found(3)
-    await cluster.stop(0)
-    await until(lambda: bool(cluster.leaders()))  # or the last one might still be elected below
-    await cluster.stop(1)
-    log = cluster.logs[2]
+    # Stop the followers: a leader that stops starts an election, which the last member may still win.
+    await cluster.agree()
+    [leader] = cluster.leaders()
+    followers = [number for number in cluster.logs if number != leader]
+    for number in followers:
+        await cluster.stop(number)
+    log = cluster.logs[leader]
     await until(lambda: log.status().leader is None)
     assert not log.status().quorum
     with pytest.raises(Unavailable):
         await log.propose(b"x", 300)
     with pytest.raises(Unavailable):
         await log.barrier(300)
-    await cluster.start(1)
+    await cluster.start(followers[0])
     await propose_surely(log, b"again")
     assert b"x" not in await cluster.agree()
 

@@ -36,6 +36,9 @@ _ROLLOUT = "cube update shop/web --detach --env A=$RANDOM"  # takes some seconds
 _CANARY = r"""sed 's/^parallelism = 1/&\ncanaries = 1/' shop.toml | cube run --yes -
 shown=1 cube update shop/web --env A=$RANDOM"""
 _CRON = """sed 's/^schedule = .*/schedule = "0 0 1 1 *"/' nightly.toml | cube run --detach -"""
+# All nodes share a host here, so a task of an earlier example with a fixed port could not move.
+_DRAINABLE = """for name in $(cube job ls -o name); do
+case $name in shop | hello) ;; *) cube rm "$name" --detach ;; esac; done"""
 # What has happened before somebody types the examples of a command.
 FIRST = {
     "completion": "mkdir -p ~/.config/fish/completions",
@@ -47,8 +50,8 @@ FIRST = {
     "deployment pause": _ROLLOUT,
     "deployment promote": _CANARY,
     "deployment resume": f"{_ROLLOUT}\ncube deployment pause shop",
-    "node drain": """for name in $(cube job ls -o name); do
-case $name in shop | hello) ;; *) cube rm "$name" --detach ;; esac; done""",
+    "node": _DRAINABLE,
+    "node drain": _DRAINABLE,
     "image ls": "cube image push shop/web:1",
     "image rm": "cube image push shop/web:1",
     "image show": "cube image push shop/web:1",

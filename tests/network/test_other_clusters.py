@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import shutil
+import socket
 from pathlib import Path
 
 import pytest
@@ -84,6 +85,10 @@ def test_a_cluster_changes_its_transport_and_back(lab: Lab) -> None:
     with lab.connection("1t2", across) as one:
         one.recv(100)
         for transport in (Transport.PLAIN, Transport.WIREGUARD):
+            # Only idle connections survive the change (docs/network.md). Send the delayed ACK now, and
+            # follow it with a round trip so that it has arrived.
+            one.setsockopt(socket.IPPROTO_TCP, socket.TCP_QUICKACK, 1)
+            lab.ask("1t2", across)
             lab.cluster.transport = transport
             for number in lab.nodes:
                 lab.apply(number)
