@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import subprocess
 import sys
 import time
@@ -224,7 +225,13 @@ assert type(_judged(Error.with_code("serverInternal", detail="later"))).__name__
 
 
 def children() -> list[psutil.Process]:
-    return [one for one in psutil.Process().children() if MODULE in one.cmdline()]
+    """Return the processes that work on orders. Earlier tests of this worker may have left zombies."""
+    found = []
+    for child in psutil.Process().children():
+        with contextlib.suppress(psutil.NoSuchProcess):  # includes ZombieProcess
+            if MODULE in child.cmdline():
+                found.append(child)
+    return found
 
 
 @pytest.mark.parametrize("how", ["cancelled", "too slow"])
