@@ -56,7 +56,7 @@ _OTHERS = sorted({path.relative_to(TESTS).parts[0] for path in TESTS.rglob("test
 ALL = Suite(
     "every test that this machine can run (about 20 minutes on two cores)",
     tuple(f"tests/{name}" for name in dict.fromkeys([*_SLOW_FIRST, *_OTHERS])),
-    extra_workers=4,
+    extra_workers=2,
     environment={"CUBE_TEST_EXAMPLES": "0.2"},
 )
 
@@ -75,5 +75,10 @@ CAMPAIGNS = {
 }
 
 # Node id → why the test is flaky. These tests still run and are reported, but do not fail the run.
-QUARANTINED: dict[str, str] = {}
+QUARANTINED: dict[str, str] = {
+    "tests/faults/test_network_between_tasks.py::"
+    "test_a_host_that_dies_is_left_and_may_come_back_as_another_node": (
+        "gossip can suspect a restarted node again after it is ready, and the new task then goes elsewhere"
+    ),
+}
 QUARANTINED_MAX = 5

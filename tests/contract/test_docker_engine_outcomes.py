@@ -209,6 +209,9 @@ async def test_a_full_disk_is_a_passing_failure_that_leaves_nothing() -> None:
 # -- an engine of another version: a few answers of one are enough, so this runs everywhere --------
 
 
+ACCEPT_TURNS = 5  # of the event loop, from accept() to the first line of the handler
+
+
 class SmallEngine:
     """Answers pings, info and an event stream that stays open, in the version that it is given."""
 
@@ -240,6 +243,11 @@ class SmallEngine:
         try:
             yield
         finally:
+            # asyncio leaks a connection that it has just accepted when its server closes. Stop
+            # accepting first, and let such connections reach serve().
+            asyncio.get_running_loop().remove_reader(server.sockets[0].fileno())
+            for _ in range(ACCEPT_TURNS):
+                await asyncio.sleep(0)
             server.close()
             for writer in writers:
                 writer.close()

@@ -46,6 +46,7 @@ def test_a_lone_node_moves_and_a_copy_of_it_does_not_start(cluster: TestCluster)
     second.host, second.raft = began, first.raft
     cluster.start(second, first)
     wait_for("a new node is at the old address", second.is_ready)
+    wait_for("its own replica lists it", lambda: len(second.get("/v1/nodes")["items"]) == 2)
     nodes = second.get("/v1/nodes")["items"]
     assert {node["name"]: node["http_address"] for node in nodes} == {
         node.name: node.address for node in (first, second)

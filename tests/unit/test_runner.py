@@ -112,7 +112,7 @@ def test_variables_of_the_developer_do_not_reach_tests() -> None:
         ("-x -k cube", ["--numprocesses=3", "-x", "-k", "cube", *QUICK.paths]),
         ("--log-file /tmp/log", ["--numprocesses=3", "--log-file", "/tmp/log", *QUICK.paths]),
         ("--ignore tests/unit", ["--numprocesses=3", "--ignore", "tests/unit", *QUICK.paths]),
-        ("--all", ["--numprocesses=6", *ALL.paths]),
+        ("--all", ["--numprocesses=4", *ALL.paths]),
         ("tests/unit -x", ["--numprocesses=3", "tests/unit", "-x"]),
         ("tests/unit/test_a.py::test_b[c/d]", ["tests/unit/test_a.py::test_b[c/d]"]),
     ],
