@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import os
+import shlex
 import subprocess
 import sys
 from importlib.resources import files
@@ -212,7 +213,7 @@ async def test_run_and_plan_send_the_same_job(tmp_path: Path) -> None:
         planned = await cube(api, "plan", str(EXAMPLE))
         assert planned.code == 1, planned.err
         assert planned.out.startswith("job blog is new:")
-        assert f"cube run --check-version 0 {EXAMPLE}" in planned.out
+        assert f"cube run --check-version 0 {shlex.quote(str(EXAMPLE))}" in planned.out
         done = await cube(api, "run", "--detach", str(EXAMPLE))
         assert done.code == 0, done.err
         assert "warning" not in done.err
@@ -221,7 +222,7 @@ async def test_run_and_plan_send_the_same_job(tmp_path: Path) -> None:
         over = tmp_path / "over.yaml"
         over.write_text("services: { web: { deploy: { replicas: 5 } } }")
         planned = await cube(api, "plan", "-f", str(EXAMPLE), "-f", str(over), "--profile", "a")
-        given = f"--profile a -f {EXAMPLE} -f {over}"
+        given = shlex.join(["--profile", "a", "-f", str(EXAMPLE), "-f", str(over)])
         assert f"cube run --check-version 1 {given}" in planned.out
         spec = api.world.state.job_named("blog")
         assert spec is not None

@@ -19,8 +19,7 @@ from tests.unit.api.test_api_auth import IDS, bearer
 
 ROOT = Path(__file__).resolve().parents[3]
 URL = "http://127.0.0.1:1/ui/#sign-in=abc"
-VISIT = """#!{python}
-import http.client, sys, urllib.parse
+VISIT = """import http.client, sys, urllib.parse
 address = urllib.parse.urlsplit(sys.argv[-1])
 connection = http.client.HTTPConnection(address.netloc)
 for path in ("/", "/favicon.ico", address.path):
@@ -35,9 +34,8 @@ open({out!r}, "w").write(" ".join([*sys.argv[1:], answer.headers["Location"]]))
 @pytest.mark.filterwarnings("ignore:subprocess .* is still running")  # as a browser is
 def test_the_code_is_no_argument_of_the_browser(tmp_path: Path) -> None:
     program, out = tmp_path / "browser", tmp_path / "out"
-    program.write_text(VISIT.format(python=sys.executable, out=str(out)))
-    program.chmod(0o755)
-    assert open_browser([str(program)], URL)
+    program.write_text(VISIT.format(out=str(out)))
+    assert open_browser([sys.executable, str(program)], URL)
     wait_for("the browser has written it down", lambda: out.exists() and out.read_text())
     given, location = out.read_text().split()
     assert location == URL
