@@ -22,12 +22,14 @@ from cube.model.content import default_of
 from cube.model.restarts import AnnounceRestart
 from cube.model.units import listed
 
-LEVEL = 3  # what this program knows
+LEVEL = 4  # what this program knows
 # RemoveNode waits for tasks with a lease, and keeps the records of what batch jobs have done there; a node
 # that the brake keeps from going down has the time of that.
 CAREFUL_REMOVAL = 2
 # Volume records outlive their node and their job, and stored values record whether they were set by hand.
 KEPT_DATA = 3
+# The state machine checks who may use a name: applications, host names of sites, the proxy's job.
+OWNERSHIP = 4
 # `Struct`, `Struct.field` and `Enumeration.MEMBER` by the level that they came with; absent: 1.
 SINCE: dict[str, int] = {
     "ApplyPlan.seen_index": 2,
