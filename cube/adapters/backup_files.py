@@ -2,6 +2,9 @@
 
 All that touches it runs on a daemon thread, one at a time: a file server that hangs holds up neither the
 agent nor its end.
+
+Other accounts and hosts may write to the directory. So no link is followed, only regular files are opened,
+and a file counts as a backup only if it is complete and signed with the cluster key.
 """
 
 from __future__ import annotations
@@ -12,21 +15,25 @@ import contextlib
 import datetime
 import errno
 import os
+import re
+import secrets
+import stat
 import threading
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import BinaryIO, TypeVar
 
-from cube.adapters.file_disk import sync_path
 from cube.model.errors import BadPacket, Unavailable
 from cube.model.savedstate import (
     PREFIX_BYTES,
     DigestOf,
     SavedHeader,
     check,
+    check_signature,
     decode_head,
     encode_head,
     head_bytes,
+    signed,
 )
 from cube.model.units import format_size
 from cube.ports.backups import Backup, Encode
@@ -34,6 +41,8 @@ from cube.ports.backups import Backup, Encode
 PREFIX, SUFFIX = "cube-", ".snapshot"
 SILENCE_S = 600.0  # for one call: a large state on a slow disk takes a minute
 READ_BYTES = 1 << 20
+# Errors that concern a single file, and say nothing about the directory or its disk.
+_FILE_ERRORS = (errno.ENOENT, errno.EACCES, errno.EPERM, errno.ELOOP, errno.ENXIO, errno.EAGAIN)
 
 T = TypeVar("T")
 
@@ -41,30 +50,41 @@ T = TypeVar("T")
 class BackupFiles:
     """Files of a name that begins with PREFIX and ends with SUFFIX. Others are not touched."""
 
-    def __init__(self, directory: Path, data_dir: Path, free_min_bytes: int) -> None:
-        """On the disk of `data_dir`, which has the Raft log, `free_min_bytes` stay free."""
+    def __init__(self, directory: Path, data_dir: Path, free_min_bytes: int, cluster_key: Callable[[], bytes]) -> None:
+        """On the disk of `data_dir`, which has the Raft log, `free_min_bytes` stay free.
+
+        `cluster_key` returns the current key. Backups of a former key are ignored, because a removed node
+        may have that key.
+        """
+        self._cluster_key = cluster_key
+        self._verified: set[tuple[str, int, int]] = set()  # MAC, inode and ctime of complete files
         self._directory = directory
         self._data_dir = data_dir
         self._free_min_bytes = free_min_bytes
         self._working: concurrent.futures.Future[object] | None = None
 
     async def found(self, cluster_id: str) -> list[Backup]:
-        everybodys = await self._call(lambda: find_backups(self._directory))
-        return [one for one in everybodys if one.header.cluster_id == cluster_id]
+        key = self._cluster_key()
+        backups = await self._call(lambda directory: self._find(directory, key))
+        return [one for one in backups if one.header.cluster_id == cluster_id]
 
     async def save(self, node: str, encode: Encode) -> Backup:
-        return await self._call(lambda: self._save(node, *encode()))
+        key = self._cluster_key()
+        return await self._call(lambda directory: self._save(directory, node, key, *encode()))
 
     async def remove(self, name: str) -> None:
-        await self._call(lambda: (self._directory / name).unlink(missing_ok=True))
+        await self._call(lambda directory: _unlink(directory, name))
 
-    async def _call(self, work: Callable[[], T]) -> T:
+    async def _call(self, work: Callable[[int], T]) -> T:
+        """Run `work` on the thread, with a file descriptor of the directory."""
         done: concurrent.futures.Future[T] = concurrent.futures.Future()
         done.set_running_or_notify_cancel()  # whoever is cancelled leaves the thread alone
 
         def run() -> None:
             try:
-                done.set_result(work())
+                with _open_directory(self._directory) as directory:
+                    result = work(directory)
+                done.set_result(result)
             except OSError as error:
                 done.set_exception(Unavailable(self._sentence(error)))
             except BaseException as error:  # noqa: BLE001 - raised where it is awaited
@@ -84,6 +104,11 @@ class BackupFiles:
     def _sentence(self, error: OSError) -> str:
         if error.errno == errno.ENOENT:
             return f"{self._directory} does not exist; create it, or mount its disk"
+        if error.errno == errno.ENOTDIR:
+            return (
+                f"{self._directory} is not a directory, or its path has a symbolic link; "
+                "set [backup] directory to the real path"
+            )
         if error.errno in (errno.ENOSPC, errno.EDQUOT):
             return f"{self._directory} is full; free some space"
         if error.errno in (errno.EACCES, errno.EPERM):
@@ -92,39 +117,60 @@ class BackupFiles:
 
     # On the thread
 
-    def _save(self, node: str, header: SavedHeader, pieces: list[bytes]) -> Backup:
-        self._check_room(header.size)
+    def _find(self, directory: int, key: bytes) -> list[Backup]:
+        found: dict[str, Backup] = {}  # by MAC: copies of a backup must not push others out of `keep`
+        verified = set()
+        for backup in list_backups(directory, key, lambda _name, _error: None):
+            with contextlib.suppress(BadPacket), open_backup(directory, backup.name) as file:
+                status = os.fstat(file.fileno())
+                identity = backup.header.mac, status.st_ino, status.st_ctime_ns
+                if identity not in self._verified:
+                    _check_whole(file, backup.header)
+                verified.add(identity)
+                found.setdefault(backup.header.mac, backup)
+        self._verified = verified
+        return list(found.values())
+
+    def _save(
+        self, directory: int, node: str, key: bytes, header: SavedHeader, pieces: list[bytes]
+    ) -> Backup:
+        header = signed(header, key)
+        _remove_partial_files(directory, node)
+        self._check_room(directory, header.size)
         at = datetime.datetime.fromtimestamp(header.saved_at_ms / 1000, datetime.UTC)
         name = f"{PREFIX}{at:%Y%m%dT%H%M%SZ}-{node}{SUFFIX}"
-        path = self._directory / name
-        partial = self._directory / f".{PREFIX}{node}.partial"  # what a kill leaves is overwritten
+        partial = f".{PREFIX}{node}.{secrets.token_hex(8)}.partial"
+        flags = os.O_RDWR | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC
         try:
-            with _new_file(partial) as file:
+            # For its owner only: it has the environment of every task.
+            with open(os.open(partial, flags, 0o600, dir_fd=directory), "r+b") as file:
                 file.write(encode_head(header))
                 file.writelines(pieces)
                 file.flush()
                 os.fsync(file.fileno())
                 # Else it is read from memory, and shows nothing of the disk.
                 os.posix_fadvise(file.fileno(), 0, 0, os.POSIX_FADV_DONTNEED)
-            _check_whole(partial)
-            if path.exists():  # another cluster's, of this very second
+                with open(file.fileno(), "rb", closefd=False) as written:
+                    written.seek(0)
+                    _check_whole(written, header)
+            if name in os.listdir(directory):  # another cluster's, of this very second
                 raise FileExistsError(errno.EEXIST, f"{name} exists")
-            os.rename(partial, path)
+            os.rename(partial, name, src_dir_fd=directory, dst_dir_fd=directory)
         except BadPacket as error:
             raise Unavailable(
                 f"{self._directory} returns other data than was written ({error}); check its disk"
             ) from None
         finally:
             with contextlib.suppress(OSError):
-                partial.unlink(missing_ok=True)
-        _sync_directory(self._directory)
+                _unlink(directory, partial)
+        _sync_directory(directory)
         return Backup(name, header)
 
-    def _check_room(self, size: int) -> None:
+    def _check_room(self, directory: int, size: int) -> None:
         """Raises Unavailable where a backup would take the last room of the Raft log."""
-        if os.stat(self._directory).st_dev != os.stat(self._data_dir).st_dev:
+        if os.stat(directory).st_dev != os.stat(self._data_dir).st_dev:
             return
-        room = os.statvfs(self._directory)
+        room = os.statvfs(directory)
         if room.f_bavail * room.f_frsize - size < self._free_min_bytes:
             least = format_size(self._free_min_bytes)
             raise Unavailable(
@@ -133,16 +179,66 @@ class BackupFiles:
             )
 
 
-def find_backups(directory: Path) -> list[Backup]:
-    """Those of all clusters, as found() has them. Files that are not backups, or damaged at their
-    beginning, are left out. Raises OSError."""
+@contextlib.contextmanager
+def _open_directory(path: Path) -> Iterator[int]:
+    """Open a directory without following a link in any part of its path. Raises OSError."""
+    flags = os.O_DIRECTORY | os.O_NOFOLLOW | os.O_CLOEXEC
+    with contextlib.ExitStack() as stack:
+        parent = None
+        for part in path.absolute().parts:
+            parent = os.open(part, flags | os.O_PATH, dir_fd=parent)
+            stack.callback(os.close, parent)
+        directory = os.open(".", flags | os.O_RDONLY, dir_fd=parent)
+        stack.callback(os.close, directory)
+        yield directory
+
+
+def list_backups(
+    directory: int, cluster_key: bytes, on_skipped: Callable[[str, BadPacket], None]
+) -> list[Backup]:
+    """Return the files whose header is signed with the key, oldest first. Their states are not read.
+
+    `on_skipped` is called for every other file that is named like a backup. Raises OSError.
+    """
     found = []
-    with os.scandir(directory) as listed:
-        names = [one.name for one in listed if one.name.startswith(PREFIX)]
-    for path in (directory / name for name in names if name.endswith(SUFFIX)):
-        with contextlib.suppress(BadPacket, FileNotFoundError), path.open("rb") as file:
-            found.append(Backup(path.name, read_head(file)))
+    for name in sorted(os.listdir(directory)):
+        if not (name.startswith(PREFIX) and name.endswith(SUFFIX)):
+            continue
+        try:
+            with open_backup(directory, name) as file:
+                header = read_head(file)
+            check_signature(header, cluster_key)
+        except BadPacket as error:
+            on_skipped(name, error)
+        else:
+            found.append(Backup(name, header))
     return sorted(found, key=_place)
+
+
+def open_backup(directory: int, name: str) -> BinaryIO:
+    """Open a regular file of the directory. Raises BadPacket for any other entry, and OSError."""
+    try:
+        return open_regular(name, directory)
+    except OSError as error:
+        if error.errno in _FILE_ERRORS:
+            raise BadPacket(f"it cannot be read: {os.strerror(error.errno).lower()}") from None
+        raise
+
+
+def open_regular(path: str | Path, directory: int | None = None) -> BinaryIO:
+    """Open a regular file for reading, without waiting for a pipe. Raises BadPacket, OSError.
+
+    A link is followed only without `directory`, that is, in a path that the user has typed.
+    """
+    follow = directory is None
+    flags = os.O_RDONLY | os.O_NONBLOCK | os.O_NOCTTY | os.O_CLOEXEC
+    # Checked twice: opening a device can have effects, and the entry can be replaced in between.
+    if stat.S_ISREG(os.stat(path, dir_fd=directory, follow_symlinks=follow).st_mode):
+        fd = os.open(path, flags if follow else flags | os.O_NOFOLLOW, dir_fd=directory)
+        if stat.S_ISREG(os.fstat(fd).st_mode):
+            return open(fd, "rb")
+        os.close(fd)
+    raise BadPacket("it is not a regular file")
 
 
 def _place(backup: Backup) -> tuple[int, int, int, str]:
@@ -157,23 +253,45 @@ def read_head(file: BinaryIO) -> SavedHeader:
     return decode_head(prefix + file.read(head_bytes(prefix) - PREFIX_BYTES))
 
 
-def _check_whole(path: Path) -> None:
-    """Raises BadPacket, OSError."""
-    with path.open("rb") as file:
-        header, found = read_head(file), DigestOf()
-        while data := file.read(READ_BYTES):
-            found.add(data)
+def read_state(file: BinaryIO, header: SavedHeader) -> Iterator[bytes]:
+    """Yield the state that follows the header, in pieces. Raises OSError.
+
+    Raises BadPacket at the start if the size differs from the header's, and at the end if the digest does.
+    """
+    size = os.fstat(file.fileno()).st_size - file.tell()
+    if size != header.size:
+        raise BadPacket(f"it has {size} bytes of state, and should have {header.size}")
+    found = DigestOf()
+    while data := file.read(min(READ_BYTES, header.size - found.size)):
+        found.add(data)
+        yield data
     check(header, found)
 
 
-def _new_file(path: Path) -> BinaryIO:
-    """For its owner only: it has the environment of every task."""
-    return open(os.open(path, os.O_WRONLY | os.O_CREAT | os.O_TRUNC | os.O_CLOEXEC, 0o600), "wb")
+def _check_whole(file: BinaryIO, header: SavedHeader) -> None:
+    """Raise BadPacket unless the file has this header and its state."""
+    if read_head(file) != header:
+        raise BadPacket("its header has changed")
+    for _ in read_state(file, header):
+        pass
 
 
-def _sync_directory(path: Path) -> None:
+def _remove_partial_files(directory: int, node: str) -> None:
+    """Remove the unfinished files that a killed agent of this node has left."""
+    pattern = re.compile(rf"\.{PREFIX}{re.escape(node)}(\.[0-9a-f]{{16}})?\.partial")
+    for name in filter(pattern.fullmatch, os.listdir(directory)):
+        with contextlib.suppress(OSError):
+            _unlink(directory, name)
+
+
+def _unlink(directory: int, name: str) -> None:
+    with contextlib.suppress(FileNotFoundError):
+        os.unlink(name, dir_fd=directory)
+
+
+def _sync_directory(directory: int) -> None:
     try:
-        sync_path(path)
+        os.fsync(directory)
     except OSError as error:
         if error.errno != errno.EINVAL:  # SMB cannot
             raise

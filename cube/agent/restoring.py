@@ -6,11 +6,12 @@ import os
 import shutil
 from collections.abc import Callable
 from pathlib import Path
+from typing import BinaryIO
 
 import msgspec
 
 from cube.adapters import entropy
-from cube.adapters.backup_files import find_backups, read_head
+from cube.adapters.backup_files import list_backups, open_backup, open_regular, read_head, read_state
 from cube.adapters.file_disk import FileDisk, sync_path, write_atomically
 from cube.adapters.raft.offline import TERM_LEAP, make_member
 from cube.adapters.system_clock import SystemClock
@@ -25,12 +26,7 @@ from cube.model.ids import ClusterId, NodeId
 from cube.model.levels import KEPT_DATA
 from cube.model.places import OPERATOR_TOKEN_FILE
 from cube.model.rotation import RotationPhase
-from cube.model.savedstate import (
-    HEADER_BYTES_MAX,
-    DigestOf,
-    SavedHeader,
-    check,
-)
+from cube.model.savedstate import SavedHeader, check_signature
 from cube.model.trust import (
     TOKENS_MAX,
     CertificateIdentity,
@@ -48,6 +44,7 @@ from cube.statemachine import snapshot
 
 ASIDE = "before-restore-"  # with the time: where what was there is kept
 UNFINISHED = b'{"unfinished": "cube raft snapshot restore ended before its time: run it again"}\n'
+KEYS_BYTES_MAX = 64 << 10  # keys.json has a few hundred
 # What there may be in a directory that counts as empty: ours, and a file system's own.
 _NOTHING = frozenset({"lock", "lost+found"})
 
@@ -71,40 +68,60 @@ class NoKeys(Exception):
     """Neither given nor in the data directory."""
 
 
-def read_saved(path: Path) -> Saved:
-    """Raises BadPacket for a damaged file or another one, OSError."""
-    with path.open("rb") as file:
+def read_saved(path: Path, keys: NodeKeys, on_unsigned: Callable[[], None] | None = None) -> Saved:
+    """Read a saved state that is signed with one of the keys. Raises BadPacket, OSError.
+
+    A file without a signature is read only if `on_unsigned` is given and returns.
+    """
+    with open_regular(path) as file:
         header = read_head(file)
-        data = file.read(header.size + HEADER_BYTES_MAX)
-    found = DigestOf()
-    found.add(data)
-    check(header, found)
-    state = snapshot.load(data)
+        if header.mac or on_unsigned is None:
+            check_signature(header, *keys.cluster_keys)
+        else:
+            on_unsigned()
+        return _load(file, header)
+
+
+def _load(file: BinaryIO, header: SavedHeader) -> Saved:
+    state = snapshot.load(b"".join(read_state(file, header)))
     if (state.cluster_id, state.index) != (header.cluster_id, header.index):
         raise BadPacket("its header is another state's")
     return Saved(header, state)
 
 
-def newest_saved(directory: Path, on_damaged: Callable[[str, BadPacket], None]) -> Saved | None:
-    """The newest backup in the directory that is whole; None without one. `on_damaged` is told of newer
-    ones. Raises ManyClusters, TooOld, OSError."""
-    found = find_backups(directory)
-    if len({one.header.cluster_id for one in found}) > 1:
-        raise ManyClusters
-    for one in reversed(found):
-        try:
-            return read_saved(directory / one.name)
-        except TooOld:
-            raise
-        except BadPacket as error:
-            on_damaged(one.name, error)
-    return None
+def newest_saved(
+    path: Path, keys: NodeKeys, on_skipped: Callable[[str, BadPacket], None]
+) -> Saved | None:
+    """Return the newest complete backup in a directory that is signed with the current cluster key.
+
+    The other key of a rotation does not count, because a removed node may have it. `on_skipped` is called
+    for the files that fail. Raises ManyClusters, TooOld, OSError.
+    """
+    directory = os.open(path, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
+    try:
+        found = list_backups(directory, keys.cluster_key, on_skipped)
+        if len({one.header.cluster_id for one in found}) > 1:
+            raise ManyClusters
+        for one in reversed(found):
+            try:
+                with open_backup(directory, one.name) as file:
+                    read_head(file)  # may have been replaced; the state must match the signed header
+                    return _load(file, one.header)
+            except TooOld:
+                raise
+            except BadPacket as error:
+                on_skipped(one.name, error)
+        return None
+    finally:
+        os.close(directory)
 
 
 def read_keys(path: Path) -> NodeKeys:
     """Raises BadPacket, without what the file says: it might quote a key. Raises OSError."""
+    with path.open("rb") as file:
+        data = file.read(KEYS_BYTES_MAX)
     try:
-        return msgspec.json.decode(path.read_bytes(), type=NodeKeys)
+        return msgspec.json.decode(data, type=NodeKeys)
     except (msgspec.MsgspecError, ValueError, RecursionError):
         raise BadPacket(f"{path} holds no keys of a node") from None
 
@@ -114,7 +131,7 @@ def restore(
     data_dir: Path,
     raft_address: str,
     names: tuple[str, ...],
-    keys_file: Path | None,
+    keys: NodeKeys,
     *,
     is_insecure: bool,
     is_forced: bool,
@@ -123,7 +140,7 @@ def restore(
     any node of before. Where what was in it is kept, if anything was.
 
     `names`: the hosts at which HTTPS clients will find the node. A kill leaves a directory that no
-    agent starts in, and that may be restored again. Raises NotEmpty, NoKeys, BadPacket (also for
+    agent starts in, and that may be restored again. Raises NotEmpty, BadPacket (also for
     keys of another cluster), Unavailable while an agent holds the directory, OSError.
     """
     disk = FileDisk(data_dir)
@@ -132,7 +149,6 @@ def restore(
         is_begun = disk.read(RECORD) == UNFINISHED
         if there and not (is_forced or is_begun or _is_only_keys(there)):
             raise NotEmpty(str(data_dir))
-        keys = read_keys(keys_file or _own_keys(data_dir))
         _check_keys(saved.state, keys)
         aside = _move_aside(disk, data_dir, there)
         disk.replace(KEYS, msgspec.json.encode(keys))
@@ -158,7 +174,8 @@ def _is_only_keys(there: list[Path]) -> bool:
     return [path.name for path in there] == [KEYS]
 
 
-def _own_keys(data_dir: Path) -> Path:
+def own_keys(data_dir: Path) -> Path:
+    """Return the path of the keys in a data directory. Raises NoKeys."""
     if not (data_dir / KEYS).is_file():
         raise NoKeys
     return data_dir / KEYS

@@ -4,13 +4,18 @@
     then `size` bytes whose BLAKE2b digest the header has
 
 Nothing in it opens anything: secrets in the state are sealed with the cluster key, which is not.
+
+The header has a MAC, whose key is derived from the cluster key. It covers the digest, and so the state.
+Files of release 0.2.0 have no MAC.
 """
 
 from __future__ import annotations
 
 import hashlib
+import hmac
 import struct
 import zlib
+from typing import Annotated
 
 import msgspec
 
@@ -22,6 +27,9 @@ _PREFIX = struct.Struct("<8sII")
 PREFIX_BYTES = _PREFIX.size
 HEADER_BYTES_MAX = 4_096  # a cluster's name and a few numbers
 DIGEST_BYTES = 16  # as cube.statemachine.snapshot.digest: equal states, equal digests
+MAC_BYTES = 32
+STATE_BYTES_MAX = 4 << 30  # a state must fit into the memory of every node several times
+SAVED_AT_MS_MAX = 253_402_300_799_000  # the last second that `datetime` can show
 
 
 class SavedHeader(msgspec.Struct, frozen=True, kw_only=True):
@@ -33,12 +41,47 @@ class SavedHeader(msgspec.Struct, frozen=True, kw_only=True):
     index: int
     term: int
     digest: str
-    size: int
-    saved_at_ms: int
+    size: Annotated[int, msgspec.Meta(ge=0, le=STATE_BYTES_MAX)]
+    saved_at_ms: Annotated[int, msgspec.Meta(ge=0, le=SAVED_AT_MS_MAX)]
     jobs: int
     nodes: int
     tasks: int
     program: str  # the version of Cube that saved it
+    mac: str = ""  # in hex; empty in files of release 0.2.0
+
+
+def signed(header: SavedHeader, cluster_key: bytes) -> SavedHeader:
+    """Return the header with its MAC."""
+    key = hashlib.blake2b(key=cluster_key, digest_size=MAC_BYTES, person=b"cube-backup").digest()
+    # Listed by name, so that a field of a later release does not invalidate existing files.
+    fields = (
+        header.version,
+        header.cluster_id,
+        header.cluster_name,
+        header.index,
+        header.term,
+        header.digest,
+        header.size,
+        header.saved_at_ms,
+        header.jobs,
+        header.nodes,
+        header.tasks,
+        header.program,
+    )
+    mac = hashlib.blake2b(msgspec.msgpack.encode(fields), key=key, digest_size=MAC_BYTES)
+    return msgspec.structs.replace(header, mac=mac.hexdigest())
+
+
+def check_signature(header: SavedHeader, *cluster_keys: bytes) -> None:
+    """Raise BadPacket unless the header was signed with one of the keys."""
+    if not header.mac:
+        raise BadPacket("it is not signed: Cube 0.2.0 wrote it, or it was changed")
+    expected = (signed(header, key).mac.encode() for key in cluster_keys)
+    if not any(hmac.compare_digest(header.mac.encode(), mac) for mac in expected):
+        raise BadPacket(
+            "it is not signed with these keys: it was changed, or the keys are another cluster's, "
+            "or were replaced by cube cluster rotate-ca"
+        )
 
 
 class DigestOf:

@@ -20,7 +20,10 @@ class Backups(Protocol):
     with what a person can do, if the directory cannot be used or does not respond."""
 
     async def found(self, cluster_id: str) -> list[Backup]:
-        """Those of the cluster, oldest first: by their place in the log, as clocks may have been wrong."""
+        """Those of the cluster, oldest first: by their place in the log, as clocks may have been wrong.
+
+        Only complete files that are signed with the current cluster key count, and copies count once.
+        """
         ...
 
     async def save(self, node: str, encode: Encode) -> Backup:

@@ -25,6 +25,7 @@ from cube.model.ids import CommandId, NodeId
 from cube.model.launch import LogChunk, TaskStats
 from cube.model.outcome import Outcome
 from cube.model.sessions import ExecCaller, ExecOrder
+from cube.model.savedstate import SavedHeader
 from cube.model.task import Task
 from cube.model.trust import ApiToken, JoinToken
 from cube.ports.log import LogPosition, LogStatus, Progress
@@ -319,6 +320,10 @@ class TokenIssuer(Protocol):
 
     def join_token(self, seed: str | None) -> JoinToken:
         """Valid once the log has its hash."""
+        ...
+
+    def sign_saved(self, header: SavedHeader) -> SavedHeader:
+        """Return the header of a saved state with its MAC."""
         ...
 
     def new_gossip_key(self, seed: str | None) -> InstallGossipKey: ...

@@ -104,7 +104,8 @@ class BackupLoop:
         found = await backups.found(state.cluster_id)
         if made in found:
             for old in found[: -self._keep]:
-                await backups.remove(old.name)
+                if old != made:  # after a second restore, backups of the first one sort later
+                    await backups.remove(old.name)
         return TURN_MS
 
     def _wait_ms(self, state: ClusterState, found: Sequence[Backup]) -> int:

@@ -7,17 +7,19 @@ import os
 import threading
 from pathlib import Path
 
+import msgspec
 import pytest
 
 from cube.adapters import backup_files
 from cube.adapters.backup_files import BackupFiles
 from cube.api.handlers.raft_snapshot import encoded
 from cube.model.errors import Unavailable
-from cube.model.savedstate import SavedHeader
+from cube.model.savedstate import SavedHeader, encode_head, signed
 from tests.builders import START_MS, World, job_spec
 
 Encoded = tuple[SavedHeader, list[bytes]]
 CLUSTER = "cluster-1"
+KEY = b"k" * 32
 
 
 def a_state(at_ms: int = START_MS) -> Encoded:
@@ -27,7 +29,7 @@ def a_state(at_ms: int = START_MS) -> Encoded:
 
 
 def files_in(directory: Path, free_min_bytes: int = 0) -> BackupFiles:
-    return BackupFiles(directory, directory, free_min_bytes)
+    return BackupFiles(directory, directory, free_min_bytes, lambda: KEY)
 
 
 async def test_a_backup_is_whole_and_for_its_owner_only(tmp_path: Path) -> None:
@@ -90,3 +92,44 @@ async def test_a_disk_that_hangs_holds_up_nobody(
             await files.save("n1", hang)
     assert [one.name for one in threading.enumerate()].count("cube-backup") == 1
     goes_on.set()
+
+
+async def test_forged_copied_and_special_files_are_not_found(tmp_path: Path) -> None:
+    files = files_in(tmp_path)
+    genuine = await files.save("n1", a_state)
+    header, pieces = a_state()
+    state, newer = b"".join(pieces), msgspec.structs.replace(header, term=99)
+    forged = {
+        "unsigned": encode_head(newer) + state,
+        "former-key": encode_head(signed(newer, b"x" * 32)) + state,
+        "raised-term": encode_head(msgspec.structs.replace(genuine.header, term=99)) + state,
+        "other-state": encode_head(signed(newer, KEY)) + state[::-1],
+        "copy": (tmp_path / genuine.name).read_bytes(),
+        "huge": encode_head(signed(newer, KEY)) + state,
+    }
+    for name, data in forged.items():
+        (tmp_path / f"cube-{name}.snapshot").write_bytes(data)
+    os.truncate(tmp_path / "cube-huge.snapshot", 1 << 36)
+    (tmp_path / "cube-link.snapshot").symlink_to("/dev/zero")
+    (tmp_path / "cube-directory.snapshot").mkdir()
+    os.mkfifo(tmp_path / "cube-pipe.snapshot")
+    assert await files.found(CLUSTER) == [genuine]
+
+
+async def test_link_in_place_of_partial_file_is_not_followed(tmp_path: Path) -> None:
+    victim = tmp_path / "victim"
+    victim.write_text("untouched")
+    (tmp_path / ".cube-n1.partial").symlink_to(victim)
+    (tmp_path / f".cube-n1.{'0' * 16}.partial").touch()
+    made = await files_in(tmp_path).save("n1", a_state)
+    assert victim.read_bytes() == b"untouched"
+    assert {path.name for path in tmp_path.iterdir()} == {"victim", made.name}
+
+
+@pytest.mark.parametrize("path", ["link", "link/below"])
+async def test_directory_behind_link_is_refused(tmp_path: Path, path: str) -> None:
+    (tmp_path / "etc/below").mkdir(parents=True)
+    (tmp_path / "link").symlink_to(tmp_path / "etc")
+    with pytest.raises(Unavailable, match="its path has a symbolic link"):
+        await files_in(tmp_path / path).save("n1", a_state)
+    assert not list(tmp_path.rglob("*.snapshot"))

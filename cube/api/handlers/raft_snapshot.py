@@ -36,7 +36,7 @@ async def save_state(call: Call) -> web.StreamResponse:
         await call.catch_up()
         made_at_ms = max(call.state.now_ms, api.clock.now_ms())
         header, pieces = await asyncio.to_thread(encoded, call.state, made_at_ms, api.version)
-        return await _send(call, encode_head(header), pieces)
+        return await _send(call, encode_head(api.tokens.sign_saved(header)), pieces)
     finally:
         api.saves -= 1
 

@@ -8,6 +8,7 @@ from collections.abc import Callable
 from cube.model.cluster import ClusterState
 from cube.model.commands import BeginCaRotation, InstallGossipKey
 from cube.model.errors import Unavailable
+from cube.model.savedstate import SavedHeader, signed
 from cube.model.trust import (
     JOIN_SECRET_BYTES,
     KEY_BYTES,
@@ -72,6 +73,9 @@ class KeyringTokenIssuer:
             )
         secret = self._secret(b"cube-join-token", seed, JOIN_SECRET_BYTES)
         return JoinToken(self._certificates.fingerprint(trust.signing_ca[0]), secret)
+
+    def sign_saved(self, header: SavedHeader) -> SavedHeader:
+        return signed(header, self._keyring.known.cluster_key)
 
     def new_gossip_key(self, seed: str | None) -> InstallGossipKey:
         secret = self._secret(b"cube-gossip-key", seed, KEY_BYTES)

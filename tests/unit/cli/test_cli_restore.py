@@ -25,7 +25,7 @@ from cube.model.cluster import ClusterState
 from cube.model.errors import TooOld
 from cube.model.ids import ClusterId, JobId
 from cube.model.levels import LEVEL
-from cube.model.savedstate import encode_head
+from cube.model.savedstate import encode_head, signed
 from cube.model.stored import StoredKind
 from cube.model.trust import NodeKeys, TokenRole, parse_api_token, secret_matches
 from cube.model.volumeclaims import all_volumes
@@ -64,9 +64,9 @@ def a_world(keys: NodeKeys = KEYS, *, has_ca: bool = False) -> World:
     return world
 
 
-def save(path: Path, state: ClusterState) -> Path:
+def save(path: Path, state: ClusterState, key: bytes | None = KEYS.cluster_key) -> Path:
     header, pieces = encoded(state, START_MS, "0.1.0", pause=lambda _: None)
-    path.write_bytes(encode_head(header) + b"".join(pieces))
+    path.write_bytes(encode_head(signed(header, key) if key else header) + b"".join(pieces))
     return path
 
 
@@ -94,7 +94,7 @@ def test_a_saved_state_becomes_a_cluster_of_one_without_its_old_nodes(tmp_path: 
     assert f"next: cube agent --data-dir {directory} --insecure --raft 7801" in done.err
     assert "Never start nodes of the old cluster" in done.err
     before, after = restored_state(directory)
-    assert digest(before) == digest(world.state) == read_saved(file).header.digest
+    assert digest(before) == digest(world.state) == read_saved(file, KEYS).header.digest
     assert set(after.job_names) == {"shop"}
     assert (len(after.nodes), len(after.tasks)) == (0, 0)
     assert set(after.trust.removed_nodes) == set(world.state.nodes)
@@ -245,7 +245,7 @@ def test_of_a_directory_the_newest_whole_backup_is_restored(tmp_path: Path) -> N
     newest.write_bytes(newest.read_bytes()[:-1])
     done = cube_alone(*command, tmp_path / "data")
     assert done.code == 0, done.err
-    assert f"skipped {newest.name}: it has " in done.err
+    assert f"skipped {newest.name!r}: it has " in done.err
     assert set(restored_state(tmp_path / "data")[1].job_names) == {"shop", "2099", "2026"}
     save(newest, msgspec.structs.replace(world.state, cluster_id=ClusterId("cluster-2")))
     done = cube_alone(*command, tmp_path / "more")
@@ -257,7 +257,7 @@ def test_an_older_version_does_not_restore_the_last_backup_that_it_can_read(tmp_
     save(tmp_path / "cube-2026-n1.snapshot", state)
     save(tmp_path / "cube-2027-n1.snapshot", msgspec.structs.replace(state, level=LEVEL + 1))
     with pytest.raises(TooOld):
-        newest_saved(tmp_path, lambda *_: None)
+        newest_saved(tmp_path, KEYS, lambda *_: None)
 
 
 def test_with_force_what_was_there_is_kept_aside(tmp_path: Path) -> None:
@@ -279,8 +279,7 @@ def test_with_force_what_was_there_is_kept_aside(tmp_path: Path) -> None:
 def test_what_was_cut_short_starts_no_agent_and_may_be_repeated(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, name: str
 ) -> None:
-    saved = read_saved(save(tmp_path / "s", a_world().state))
-    keys = keys_file(tmp_path / "k")
+    saved = read_saved(save(tmp_path / "s", a_world().state), KEYS)
     directory = tmp_path / "data"
 
     class Killed(BaseException):
@@ -291,14 +290,14 @@ def test_what_was_cut_short_starts_no_agent_and_may_be_repeated(
 
     def restore() -> None:
         restoring.restore(
-            saved, directory, "127.0.0.1:7801", (), keys, is_insecure=True, is_forced=False
+            saved, directory, "127.0.0.1:7801", (), KEYS, is_insecure=True, is_forced=False
         )
 
     with monkeypatch.context() as patch:
         patch.setattr(restoring, name, die)
         with pytest.raises(Killed):
             restoring.restore(
-                saved, directory, "127.0.0.1:7801", (), keys, is_insecure=True, is_forced=False
+                saved, directory, "127.0.0.1:7801", (), KEYS, is_insecure=True, is_forced=False
             )
     http, raft, gossip = map(str, free_ports(3))
     ports = ("--http", http, "--raft", raft, "--gossip", gossip)
@@ -334,3 +333,54 @@ def test_restored_cluster_marks_its_volumes_as_lost(tmp_path: Path, level: int) 
     assert "cube volume recover" in done.err
     _, after = restored_state(directory)
     assert [(one.name, one.lost_with) for one in all_volumes(after)] == [("data", "n2")]
+
+
+def with_forged_token(world: World) -> ClusterState:
+    world.do(c.CreateToken("0000000f", b"h" * 32, TokenRole.OPERATOR))
+    return msgspec.structs.replace(world.state, term=world.state.term + 1)
+
+
+def test_restore_of_directory_skips_forged_backups_even_with_yes(tmp_path: Path) -> None:
+    world, backups, former_key = a_world(), tmp_path / "b", b"f" * 32
+    backups.mkdir()
+    save(backups / "cube-9-replayed.snapshot", world.state)
+    world.do(c.SubmitJob(job_spec("newest"), JobId("newest")))
+    save(backups / "cube-1-genuine.snapshot", world.state)
+    forged = with_forged_token(world)
+    save(backups / "cube-2-unsigned.snapshot", forged, None)
+    save(backups / "cube-3-former-key.snapshot", forged, former_key)
+    os.mkfifo(backups / "cube-4-pipe.snapshot")
+    keys = keys_file(tmp_path / "k", msgspec.structs.replace(KEYS, other_cluster_key=former_key))
+    done = cube_alone(
+        "cluster", "restore", backups, "--keys", keys, "--data-dir", tmp_path / "data", "--yes"
+    )
+    assert (done.code, done.err.count("skipped ")) == (0, 3), done.err
+    assert "are valid again" in done.err
+    state = restored_state(tmp_path / "data")[1]
+    assert ("newest" in state.job_names, state.trust.tokens) == (True, {})
+
+
+def test_unsigned_file_is_restored_only_after_confirmation(tmp_path: Path) -> None:
+    file, directory = save(tmp_path / "s", a_world().state, None), tmp_path / "data"
+    keys = keys_file(tmp_path / "k")
+    command = ("cluster", "restore", file, "--keys", keys, "--data-dir", directory)
+    refused = cube_alone(*command)
+    assert (refused.code, "is not signed" in refused.err, directory.exists()) == (2, True, False)
+    assert cube_alone(*command, "--yes").code == 0
+
+
+def test_file_with_wrong_signature_is_refused_even_with_yes(tmp_path: Path) -> None:
+    file = save(tmp_path / "s", with_forged_token(a_world()), b"x" * 32)
+    keys = keys_file(tmp_path / "k")
+    for command in (("restore", "--data-dir", str(tmp_path / "data"), "--yes"), ("inspect",)):
+        done = cube_alone("raft", "snapshot", *command, file, "--keys", keys)
+        assert (done.code, "is not signed with these keys" in done.err) == (1, True)
+
+
+def test_signature_covers_every_header_field() -> None:
+    header, _ = encoded(a_world().state, START_MS, "0.1.0", pause=lambda _: None)
+    mac = signed(header, KEYS.cluster_key).mac
+    for name in set(header.__struct_fields__) - {"mac"}:
+        value = getattr(header, name)
+        changed = msgspec.structs.replace(header, **{name: value + type(value)(1)})
+        assert signed(changed, KEYS.cluster_key).mac != mac, name
