@@ -50,7 +50,9 @@ T = TypeVar("T")
 class BackupFiles:
     """Files of a name that begins with PREFIX and ends with SUFFIX. Others are not touched."""
 
-    def __init__(self, directory: Path, data_dir: Path, free_min_bytes: int, cluster_key: Callable[[], bytes]) -> None:
+    def __init__(
+        self, directory: Path, data_dir: Path, free_min_bytes: int, cluster_key: Callable[[], bytes]
+    ) -> None:
         """On the disk of `data_dir`, which has the Raft log, `free_min_bytes` stay free.
 
         `cluster_key` returns the current key. Backups of a former key are ignored, because a removed node
@@ -118,7 +120,9 @@ class BackupFiles:
     # On the thread
 
     def _find(self, directory: int, key: bytes) -> list[Backup]:
-        found: dict[str, Backup] = {}  # by MAC: copies of a backup must not push others out of `keep`
+        found: dict[
+            str, Backup
+        ] = {}  # by MAC: copies of a backup must not push others out of `keep`
         verified = set()
         for backup in list_backups(directory, key, lambda _name, _error: None):
             with contextlib.suppress(BadPacket), open_backup(directory, backup.name) as file:

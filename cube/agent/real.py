@@ -126,7 +126,12 @@ def _backup_files(base: Base) -> BackupFiles | None:
     directory = base.config.backup.directory
     if not directory:
         return None
-    return BackupFiles(Path(directory), base.data_dir, base.config.gc.disk_free_min_bytes, lambda: base.keyring.known.cluster_key)
+    return BackupFiles(
+        Path(directory),
+        base.data_dir,
+        base.config.gc.disk_free_min_bytes,
+        lambda: base.keyring.known.cluster_key,
+    )
 
 
 async def load_numpy() -> None:

@@ -11,7 +11,13 @@ from typing import BinaryIO
 import msgspec
 
 from cube.adapters import entropy
-from cube.adapters.backup_files import list_backups, open_backup, open_regular, read_head, read_state
+from cube.adapters.backup_files import (
+    list_backups,
+    open_backup,
+    open_regular,
+    read_head,
+    read_state,
+)
 from cube.adapters.file_disk import FileDisk, sync_path, write_atomically
 from cube.adapters.raft.offline import TERM_LEAP, make_member
 from cube.adapters.system_clock import SystemClock
@@ -28,6 +34,7 @@ from cube.model.places import OPERATOR_TOKEN_FILE
 from cube.model.rotation import RotationPhase
 from cube.model.savedstate import SavedHeader, check_signature
 from cube.model.trust import (
+    RESTORED_OPERATOR,
     TOKENS_MAX,
     CertificateIdentity,
     NodeKeys,
@@ -105,7 +112,9 @@ def newest_saved(
         for one in reversed(found):
             try:
                 with open_backup(directory, one.name) as file:
-                    read_head(file)  # may have been replaced; the state must match the signed header
+                    read_head(
+                        file
+                    )  # may have been replaced; the state must match the signed header
                     return _load(file, one.header)
             except TooOld:
                 raise
@@ -252,7 +261,7 @@ def _own_token(disk: FileDisk, state: ClusterState) -> tuple[Body, ...]:
             token.id,
             secret_hash(token.secret),
             TokenRole.OPERATOR,
-            description="made by a restore",
+            description=RESTORED_OPERATOR,
             key=X509Certificates().token_key(token.secret),
         ),
     )

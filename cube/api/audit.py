@@ -57,6 +57,7 @@ ACTIONS: Mapping[tuple[str, str], str] = {
     ("POST", "/v1/cluster/join-tokens"): "create join token",
     ("DELETE", "/v1/cluster/join-tokens/{name}"): "remove join token",
     ("POST", "/v1/cluster/rotate-keys"): "rotate gossip keys",
+    ("POST", "/v1/cluster/revoke-tokens"): "revoke tokens",
     ("POST", "/v1/cluster/rotate-ca"): "replace the CA",
     ("POST", "/v1/secrets"): "set secret",
     ("PUT", "/v1/secrets/{name}"): "set secret",

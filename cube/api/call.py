@@ -276,6 +276,17 @@ class Call:
         return CommandId(_hash("\0".join(parts).encode()))
 
     @property
+    def secret_seed(self) -> str | None:
+        """Return the seed for a secret that a repeated request must get again; None without a key.
+
+        The command id alone must not be the seed: it is in the log, next to the cluster key on every disk.
+        """
+        command_id = self.command_id
+        if command_id is None:
+            return None
+        return f"{command_id} {self.request.headers['Idempotency-Key']}"
+
+    @property
     def is_repeatable(self) -> bool:
         """It carries a key under which the outcome of an earlier try is remembered."""
         return "Idempotency-Key" in self.request.headers

@@ -220,6 +220,10 @@ _TRUST = (
         "DELETE", "/v1/cluster/join-tokens/{name}", _OPERATOR, _WRITE, join_tokens.remove_join_token,
     ),
     _route("POST", "/v1/cluster/rotate-keys", _OPERATOR, _WRITE, cluster_keys.rotate_keys),
+    _route(
+        "POST", "/v1/cluster/revoke-tokens", _OPERATOR, _WRITE, tokens.revoke_tokens,
+        body=tokens.RevokeBody,
+    ),
     _route("GET", "/v1/cluster/ca", _VIEWER, _READ, cluster_keys.show_ca),
     _route(
         "POST", "/v1/cluster/rotate-ca", _OPERATOR, _WRITE, cluster_keys.rotate_ca,

@@ -30,6 +30,7 @@ class Settings(Options):
         self.addr: str | None = None
         self.token: str | None = None
         self.token_file: str | None = None
+        self.token_path: str | None = None  # the --token-file that `token` was read from
         self.cacert: str | None = None
         self.context: str | None = None
         self._client: Client | None = None
@@ -41,6 +42,7 @@ class Settings(Options):
         if self.token_file is not None:
             from cube.cli.tokenfile import read_token
 
+            self.token_path = self.token_file
             self.token, self.token_file = read_token(self.token_file, "API token"), None
         _ = self.timeout_s  # a wrong one is told before anything is done
 
@@ -55,6 +57,24 @@ class Settings(Options):
     def close(self) -> None:
         if self._client is not None:
             self._client.close()
+
+    def use_token(self, token: str) -> None:
+        """Send this token from now on."""
+        self.close()
+        self.token, self._client = token, None
+
+    def token_source(self) -> str | None:
+        """Return the file that the token was read from; None if it came from a flag, variable or pipe."""
+        from cube.client.credentials import token_file_in
+
+        if self.token_path not in (None, "-"):
+            return self.token_path
+        if not self.credentials.is_found:
+            return None
+        context = self.target.context
+        if context is not None:
+            return str(self._contexts.token_file(context.name))
+        return str(token_file_in(os.environ))
 
     def another_client(self, timeout_s: float | None = None) -> Client:
         """One of its own, for a thread. `timeout_s`: of an answer."""

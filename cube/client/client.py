@@ -110,6 +110,12 @@ class Client(BaseClient):
     def remove_token(self, id_: str) -> TokenChanged:
         return self._write("DELETE", f"/v1/tokens/{_part(id_)}", TokenChanged)
 
+    def revoke_tokens(self, keep: Sequence[str]) -> TokenChanged:
+        """Remove all join tokens, and all API tokens except the caller's and those in `keep`."""
+        return self._write_json(
+            "POST", "/v1/cluster/revoke-tokens", TokenChanged, {"keep": list(keep)}
+        )
+
     def sign_in_code(self) -> SignInCode:
         """For a browser, at the agent that `address` then names."""
         return self._write("POST", "/v1/sign-in/codes", SignInCode)

@@ -88,9 +88,12 @@ class Contexts:
         path = self._of(name) / "ca.crt"
         return str(path) if path.is_file() else None
 
+    def token_file(self, name: str) -> Path:
+        return self._of(name) / "token"
+
     def token(self, name: str) -> str | None:
         try:
-            return _read(self._of(name) / "token").decode("ascii").strip() or None
+            return _read(self.token_file(name)).decode("ascii").strip() or None
         except (OSError, ValueError):
             return None
 

@@ -45,7 +45,7 @@ def find(env: Mapping[str, str], *, token: str | None, ca_file: str | None) -> C
     (CUBE_DATA_DIR, or where an agent of this user has it)."""
     token = token or env.get("CUBE_TOKEN") or None
     ca_file = ca_file or env.get("CUBE_CACERT") or None
-    directory = Path(env.get("CUBE_DATA_DIR") or default_data_dir(env, is_root=os.geteuid() == 0))
+    directory = token_file_in(env).parent
     is_found, node_files = False, None
     if ca_file is None and _can_read(directory / CA_FILE) and not _is_insecure(directory):
         ca_file = str(directory / CA_FILE)
@@ -55,6 +55,12 @@ def find(env: Mapping[str, str], *, token: str | None, ca_file: str | None) -> C
         if token is None and _can_read(directory / NODE_KEY_FILE):
             node_files = (str(directory / NODE_CERTIFICATE_FILE), str(directory / NODE_KEY_FILE))
     return Credentials(token=token, ca_file=ca_file, node_files=node_files, is_found=is_found)
+
+
+def token_file_in(env: Mapping[str, str]) -> Path:
+    """Return the path of the operator's token in this user's data directory."""
+    directory = env.get("CUBE_DATA_DIR") or default_data_dir(env, is_root=os.geteuid() == 0)
+    return Path(directory) / OPERATOR_TOKEN_FILE
 
 
 def _can_read(path: Path) -> bool:

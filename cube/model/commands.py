@@ -21,7 +21,7 @@ from cube.model.restarts import AnnounceRestart
 from cube.model.rotation import RotationPhase
 from cube.model.spec import JobSpec, PlacementPolicy
 from cube.model.stored import StoredKind
-from cube.model.trust import GossipKey, TokenRecord, TokenRole
+from cube.model.trust import GossipKey, RevokeTokens, TokenRecord, TokenRole
 from cube.model.volumes import RelocateVolume
 
 PLACEMENTS_MAX = 10_000  # in one plan; the scheduler's have 3,000 at most
@@ -559,6 +559,7 @@ Body = (
     | CreateToken
     | KeepTokenKey
     | RemoveToken
+    | RevokeTokens
     | InstallGossipKey
     | UseGossipKey
     | RemoveGossipKey

@@ -35,6 +35,7 @@ SINCE: dict[str, int] = {
     "ApplyPlan.seen_index": 2,
     "MountSpec.copy_to": 3,
     "RelocateVolume": 3,
+    "RevokeTokens": 4,
     "StoredVersion.origin": 3,
     "Volume.lost_with": 3,
 }

@@ -297,3 +297,13 @@ def parse_node_uri(text: str) -> CertificateIdentity:
     if match is None:
         raise ValueError("no name of a Cube node")
     return CertificateIdentity(ClusterId(match[1]), NodeRole(match[2]), NodeId(match[3]))
+
+
+# Descriptions of the API tokens that Cube writes into a node's data directory.
+FIRST_OPERATOR, RESTORED_OPERATOR = "first operator", "made by a restore"
+
+
+class RevokeTokens(msgspec.Struct, frozen=True, tag="tokens_revoke"):
+    """Remove all join tokens, and all API tokens whose id is not in `keep`, in one step."""
+
+    keep: tuple[str, ...]

@@ -24,8 +24,8 @@ from cube.model.explain import Explanation
 from cube.model.ids import CommandId, NodeId
 from cube.model.launch import LogChunk, TaskStats
 from cube.model.outcome import Outcome
-from cube.model.sessions import ExecCaller, ExecOrder
 from cube.model.savedstate import SavedHeader
+from cube.model.sessions import ExecCaller, ExecOrder
 from cube.model.task import Task
 from cube.model.trust import ApiToken, JoinToken
 from cube.ports.log import LogPosition, LogStatus, Progress

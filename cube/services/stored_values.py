@@ -4,6 +4,7 @@ driver, on the node that runs the task and nowhere else.
 
 from __future__ import annotations
 
+import contextlib
 import hashlib
 from collections.abc import Callable
 
@@ -12,8 +13,17 @@ import msgspec
 from cube.model.cluster import ClusterState
 from cube.model.commands import ResealedValue
 from cube.model.errors import BadPacket, DriverFailed, Unavailable
+from cube.model.ids import TaskId
 from cube.model.launch import Launch, LaunchValue
-from cube.model.stored import FINGERPRINT_BYTES, Stored, StoredKind, StoredRef, StoredVersion
+from cube.model.redaction import hide_values
+from cube.model.stored import (
+    FINGERPRINT_BYTES,
+    Stored,
+    StoredKind,
+    StoredRef,
+    StoredVersion,
+    refs_in_tasks,
+)
 from cube.model.trust import KEY_BYTES
 from cube.services.joining.keyring import Keyring, OpenEnvelope, SealEnvelope, open_sealed
 
@@ -98,6 +108,26 @@ class StoredValues:
         )
         # What Cube sets wins, and no group can name it: the order does not matter.
         return msgspec.structs.replace(launch, env=given | launch.env, env_from={}, files=files)
+
+    def hide(self, task_id: TaskId, text: str) -> str:
+        """Return the text without any stored version of the task's secrets.
+
+        If the state no longer has the task's group, all secrets count.
+        """
+        if not text:
+            return text
+        state = self._state()
+        task = state.tasks.get(task_id)
+        group = None if task is None else state.group_of(task)
+        keys = set(state.stored if group is None else (ref.key for ref in refs_in_tasks(group)))
+        values = []
+        for key in sorted(keys):
+            stored = state.stored.get(key)
+            if stored is not None and stored.kind is StoredKind.SECRET:
+                for version in stored.versions:
+                    with contextlib.suppress(DriverFailed):
+                        values.append(self._value(LaunchValue(stored.ref, version.version)))
+        return hide_values(text, values) if values else text
 
     def _text(self, value: LaunchValue, what: str) -> str:
         try:

@@ -8,6 +8,8 @@ import logging
 from collections import deque
 from collections.abc import Awaitable, Callable, Coroutine, Mapping
 
+import msgspec
+
 from cube.model.cluster import ClusterState
 from cube.model.commands import ReportTasks
 from cube.model.derived import are_same
@@ -258,7 +260,9 @@ class WorkerLoop:
         if name not in self._recovered_once:
             _log.info("recovered driver=%s found=%d", name, len(found))
         self._note_recovery(name, None)
-        self._inputs.put_nowait(i.Recovered(instruction.token, tuple(found)))
+        self._inputs.put_nowait(
+            i.Recovered(instruction.token, tuple(map(self._hide_secrets, found)))
+        )
 
     def _note_recovery(self, name: str, failure: DriverFailed | None) -> None:
         """Each change is logged, not each retry. An engine that was never there is nothing unusual:
@@ -277,7 +281,7 @@ class WorkerLoop:
 
     def _on_change(self, driver: str, seen: Observation) -> None:
         if self._inputs.qsize() < HINTS_MAX:
-            self._inputs.put_nowait(i.Observed(driver, seen))
+            self._inputs.put_nowait(i.Observed(driver, self._hide_secrets(seen)))
         else:
             self._hints_dropped += 1
             _log.warning("hint_dropped driver=%s total=%d", driver, self._hints_dropped)
@@ -293,7 +297,14 @@ class WorkerLoop:
                 if step := _TIMED.get(kind):
                     took_ms = self._clock.monotonic_ms() - began_ms
                     self._on_started(instruction.driver, step, took_ms / 1000)
-        except DriverFailed as failure:
+        except DriverFailed as error:
+            task_id = (
+                instruction.launch.task_id
+                if isinstance(instruction, do.Prepare | do.Start)
+                else instruction.task_id
+            )
+            message = self._values.hide(task_id, error.message)
+            failure = DriverFailed(error.code, message, transient=error.transient)
             _log.warning(
                 "instruction_failed what=%r code=%s transient=%s %s",
                 instruction.describe(),
@@ -306,8 +317,18 @@ class WorkerLoop:
             if isinstance(seen, str):
                 answer = i.InstructionDone(instruction.token, digest=seen)
             else:
-                answer = i.InstructionDone(instruction.token, seen)
+                answer = i.InstructionDone(instruction.token, seen and self._hide_secrets(seen))
         self._inputs.put_nowait(answer)
+
+    def _hide_secrets(self, seen: Observation) -> Observation:
+        """Return the observation without secrets: its texts go into the state and the log."""
+        hide = functools.partial(self._values.hide, seen.task_id)
+        return msgspec.structs.replace(
+            seen,
+            reason=seen.reason if seen.reason.isidentifier() else hide(seen.reason),  # codes stay
+            message=hide(seen.message),
+            health_message=hide(seen.health_message),
+        )
 
     async def _call(self, instruction: do.DriverInstruction) -> Observation | str | None:
         driver = self._drivers[instruction.driver]
@@ -340,6 +361,9 @@ class WorkerLoop:
     async def _probe(self, probe: do.Probe) -> None:
         began_ms = self._clock.monotonic_ms()
         result = await run_check(probe, self._drivers[probe.driver], self._prober)
+        if not result.is_healthy:
+            message = self._values.hide(probe.task_id, result.message)
+            result = msgspec.structs.replace(result, message=message)
         self.on_checked(probe, result, self._clock.monotonic_ms() - began_ms)
         self._inputs.put_nowait(named(probe, result))
 

@@ -15,6 +15,7 @@ from cube.model.cluster import OUTCOMES_MAX, ClusterSettings, ClusterState, Reme
 from cube.model.events import Event
 from cube.model.outcome import Done, Outcome, Rejected, RejectReason
 from cube.model.restarts import AnnounceRestart
+from cube.model.trust import RevokeTokens
 from cube.model.units import format_size
 from cube.model.volumes import RelocateVolume
 from cube.statemachine import (
@@ -128,13 +129,13 @@ def _dispatch(draft: Draft, body: c.Body) -> Outcome:
         case c.InitTrust():
             return trust.init(draft, body)
         case c.RotateJoinToken() | c.CreateJoinToken() | c.UseJoinToken() | c.RemoveJoinToken():
-            return jointokens.change(draft, body)
+            return trust.refuse_removed_actor(draft) or jointokens.change(draft, body)
         case c.CreateToken():
-            return trust.create_token(draft, body)
+            return trust.refuse_removed_actor(draft) or trust.create_token(draft, body)
         case c.KeepTokenKey():
             return trust.keep_token_key(draft, body)
-        case c.RemoveToken():
-            return trust.remove_token(draft, body)
+        case c.RemoveToken() | RevokeTokens():
+            return trust.refuse_removed_actor(draft) or trust.remove_tokens(draft, body)
         case c.InstallGossipKey() | c.UseGossipKey() | c.RemoveGossipKey():
             return trust.change_gossip_keys(draft, body)
         case c.BeginCaRotation() | c.ResealSecrets() | c.EndRotationPhase():

@@ -7,6 +7,7 @@ import msgspec
 from cube.model import commands as c
 from cube.model.ids import NodeId
 from cube.model.jointokens import JoinTokenRecord
+from cube.model.levels import OWNERSHIP
 from cube.model.outcome import Done, Outcome, Rejected, RejectReason
 from cube.model.trust import (
     BACKDATE_MS,
@@ -21,6 +22,7 @@ from cube.model.trust import (
     TOKEN_KEY_BYTES,
     TOKENS_MAX,
     GossipKey,
+    RevokeTokens,
     TokenRecord,
 )
 from cube.statemachine import rotation
@@ -123,7 +125,34 @@ def keep_token_key(draft: Draft, body: c.KeepTokenKey) -> Outcome:
     return Done()
 
 
-def remove_token(draft: Draft, body: c.RemoveToken) -> Outcome:
+def refuse_removed_actor(draft: Draft) -> Rejected | None:
+    """Refuse a command whose token was removed after the request had been authenticated."""
+    kind, _, id_ = draft.actor.partition(":")
+    if draft.level >= OWNERSHIP and kind == "token" and id_ not in draft.trust.tokens:
+        return Rejected(RejectReason.REFUSED, "the token of this request was removed")
+    return None
+
+
+def remove_tokens(draft: Draft, body: c.RemoveToken | RevokeTokens) -> Outcome:
+    """Remove a single API token, or all API tokens and join tokens except the listed ones."""
+    if isinstance(body, c.RemoveToken):
+        return _remove_token(draft, body)
+    before, keep = draft.trust, set(body.keep)
+    for id_ in sorted(before.tokens.keys() - keep):
+        announce(draft, "token_removed", id_)
+    for join_token in before.all_join_tokens():
+        announce(draft, "join_token_removed", join_token.id)
+    draft.trust = msgspec.structs.replace(
+        before,
+        tokens={id_: token for id_, token in before.tokens.items() if id_ in keep},
+        join_token_hash=b"",
+        join_token_sealed=b"",
+        join_tokens=(),
+    )
+    return Done(changed=draft.trust != before)
+
+
+def _remove_token(draft: Draft, body: c.RemoveToken) -> Outcome:
     if body.id not in draft.trust.tokens:
         return Rejected(RejectReason.NOT_FOUND, "there is no such token")
     announce(draft, "token_removed", body.id)  # first: whoever removes his own is named with it

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import re
 import socket
 import ssl
 import threading
@@ -258,7 +259,17 @@ def test_a_compromised_node_is_removed_and_all_keys_are_replaced(
     copy = tmp_path / "copy.crt"  # as users elsewhere have it
     copy.write_bytes((first.directory / "ca.crt").read_bytes())
     token = (first.directory / "operator-token").read_text().strip()
-    user = ("--cacert", str(copy), "--token", token)
+    token_file = tmp_path / "token"
+    token_file.write_text(token)
+    user = ("--cacert", str(copy), "--token-file", str(token_file))
+    added = secure.cube_json("token", "create", "--role", "operator")["token"]
+    on_disk = {
+        found.decode()
+        for path in first.directory.rglob("*")
+        if path.is_file()
+        for found in re.findall(rb"cube_[0-9a-f]{8}_[0-9a-f]{64}", path.read_bytes())
+    }
+    assert token in on_disk
     nothing = tmp_path / "nothing"
     said = secure.cube(
         *user, "node", "rm", gone.name, "--compromised", "--yes", data_dir=nothing, timeout_s=200
@@ -270,6 +281,9 @@ def test_a_compromised_node_is_removed_and_all_keys_are_replaced(
         assert sentence in said
     assert "no nodes" not in secure.cube(*user, "node", "ls", data_dir=nothing).stdout
     assert copy.read_text().strip() == (first.directory / "ca.crt").read_text().strip()
+    assert "nodes that joined in the last 30 days:\n  n1 at" in said
+    for stolen in (*on_disk, added):
+        secure.cube("--cacert", str(copy), "--token", stolen, "node", "ls", code=6)
     # Who was away all the time is told what to do.
     copy.write_text(replayed(read_contents(gone.directory / "raft")).trust.ca_certificate_pem)
     refused = secure.cube(*user, "node", "ls", data_dir=nothing, code=7).stderr

@@ -128,6 +128,7 @@ POST /v1/cluster/join-tokens
 DELETE /v1/cluster/join-tokens/{name}
 POST /v1/cluster/rotate-keys
 POST /v1/cluster/rotate-ca
+POST /v1/cluster/revoke-tokens
 """
 NODE = """
 POST /v1/internal/join

@@ -67,6 +67,6 @@ def _view(call: Call, *, begun: bool = False) -> CaView:
 async def rotate_keys(call: Call) -> Reply[KeyRotation]:
     """Replace the gossip key; nodes change over to the new one step by step."""
     data = await read_nothing(call)
-    command = call.api.tokens.new_gossip_key(call.command_id)
+    command = call.api.tokens.new_gossip_key(call.secret_seed)
     proposed = await call.propose(command, data)
     return call.json(KeyRotation(command.key.id, proposed.index))

@@ -60,7 +60,7 @@ async def create_join_token(call: Call) -> Reply[JoinTokenMade]:
     """Create a token with which hosts join the cluster. No other answer shows its secret."""
     body, data = await read_json(call, JoinTokenBody)
     check_description(body.description)
-    token = call.api.tokens.join_token(call.command_id)
+    token = call.api.tokens.join_token(call.secret_seed)
     command = commands.CreateJoinToken(
         secret_hash(token.secret),
         lifetime_ms(body.lifetime),

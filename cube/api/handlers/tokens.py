@@ -13,6 +13,7 @@ from cube.model import commands
 from cube.model.outcome import Done
 from cube.model.trust import (
     DESCRIPTION_CHARS_MAX,
+    RevokeTokens,
     TokenRecord,
     TokenRole,
     format_api_token,
@@ -29,6 +30,12 @@ class TokenBody(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     role: TokenRole
     lifetime: Duration | None = None
     description: str = ""
+
+
+class RevokeBody(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
+    """`keep`: ids of the API tokens that stay valid, besides the caller's."""
+
+    keep: tuple[str, ...] = ()
 
 
 async def list_tokens(call: Call) -> Reply[Page[TokenView]]:
@@ -60,7 +67,7 @@ async def create_token(call: Call) -> Reply[TokenMade]:
     """Create an API token. No other answer shows its secret."""
     body, data = await read_json(call, TokenBody)
     check_description(body.description)
-    token = call.api.tokens.api_token(call.command_id)
+    token = call.api.tokens.api_token(call.secret_seed)
     command = commands.CreateToken(
         token.id,
         secret_hash(token.secret),
@@ -89,6 +96,17 @@ async def remove_token(call: Call) -> Reply[TokenChanged]:
     proposed = await call.propose(commands.RemoveToken(id_), data)
     assert isinstance(proposed.outcome, Done), proposed.outcome
     return call.json(TokenChanged(id_, proposed.outcome.changed, proposed.index))
+
+
+async def revoke_tokens(call: Call) -> Reply[TokenChanged]:
+    """Remove all join tokens, and all API tokens except the caller's and the listed ones."""
+    body, data = await read_json(call, RevokeBody)
+    own = call.identity.token_id
+    await call.catch_up()
+    keep = sorted({own, *body.keep} & call.state.trust.tokens.keys())
+    proposed = await call.propose(RevokeTokens(tuple(keep)), data)
+    assert isinstance(proposed.outcome, Done), proposed.outcome
+    return call.json(TokenChanged(own, proposed.outcome.changed, proposed.index))
 
 
 def check_description(text: str) -> None:

@@ -3,9 +3,11 @@
 from __future__ import annotations
 
 import time
+from collections.abc import Sequence
 
 import click
 
+from cube.cli.commands.token_revocation import list_recent_nodes, revoke_others, revoke_tokens
 from cube.cli.confirm import confirm, yes_option
 from cube.cli.context import Settings, command
 from cube.cli.exits import INTERRUPTED, TIMED_OUT, CommandError, clean
@@ -31,22 +33,37 @@ _PHASES = tuple(_DONE)
 
 @command("rotate-ca")
 @click.option("--reason", default="", help="Reason, shown to others.")
+@click.option(
+    "--revoke-tokens", "revoke", is_flag=True, help="Also remove all API tokens, and replace yours."
+)
 @yes_option
 @click.option("--detach", is_flag=True, help="Return immediately.")
-def rotate_ca(settings: Settings, reason: str, yes: bool, detach: bool) -> None:
+def rotate_ca(settings: Settings, reason: str, revoke: bool, yes: bool, detach: bool) -> None:
     """Replace the cluster's CA, and the key that encrypts its secrets. Nodes that were removed cannot come
     back with what is on their disks. Tasks and agents keep running. Shows the progress; if a rotation is
     already under way, shows that one."""
+    if revoke:
+        confirm(f"replace the CA and remove all API tokens{settings.at_cluster}", yes=yes)
+        rotate_after_theft(settings, reason, keep_tokens=False, detach=detach)
+        return
     if not yes and not settings.client.ca().phase:
         names = ", ".join(node.name for node in settings.client.nodes())
         confirm(f"replace the CA{settings.at_cluster}, and give the new keys to {names}", yes=yes)
     rotate(settings, reason, detach=detach)
 
 
-def rotate(settings: Settings, reason: str, *, detach: bool) -> bool:
-    """The CA is being replaced, or has been unless `detach`. Return False if somebody else had begun."""
+def rotate(
+    settings: Settings, reason: str, *, detach: bool, keep: Sequence[str] | None = None
+) -> bool:
+    """The CA is being replaced, or has been unless `detach`. Return False if somebody else had begun.
+
+    With `keep`, all other tokens are removed as soon as the old CA is refused, and again at the end.
+    """
     shown = settings.client.rotate_ca(reason)
     settings.follow_ca()  # soon no node shows a certificate of the old one
+    if keep is not None:  # until now, a thief could pass as a node and create tokens
+        revoke_others(settings.client, keep)
+        list_recent_nodes(settings.client)
     answer(settings, shown)
     if shown.begun:
         note("replacing the cluster's CA; all tasks run on")
@@ -70,22 +87,28 @@ def rotate(settings: Settings, reason: str, *, detach: bool) -> bool:
         "if you keep a copy of keys.json for backups, copy it again; older backups need the old copy"
     )
     note("users elsewhere need a new copy of ca.crt, from the data directory of any node")
-    note("next: cube token ls   (API tokens stay valid: remove those that may have leaked)")
+    if keep is not None:
+        revoke_others(settings.client, keep)
+    else:
+        note("next: cube token ls   (API tokens stay valid: remove those that may have leaked)")
     return shown.begun
 
 
-def rotate_after_theft(settings: Settings, node: str, *, detach: bool) -> None:
-    """As rotate(), with keys that this node, which was removed just now, has never had."""
-    reason = f"node {node} was compromised"
-    if rotate(settings, reason, detach=detach):
+def rotate_after_theft(
+    settings: Settings, reason: str, *, keep_tokens: bool, detach: bool, node_id: str = ""
+) -> None:
+    """Revoke tokens, and rotate to keys that the removed node `node_id` has never had."""
+    keep = None
+    if settings.credentials.token:  # a cluster with --insecure has none
+        note(f"if this command is interrupted: {AGAIN} --revoke-tokens")
+        keep = revoke_tokens(settings, keep_tokens=keep_tokens, stolen_node_id=node_id)
+    if rotate(settings, reason, detach=detach, keep=keep):
         return
     if detach:
-        note(
-            f"{node} may have those new keys already: run {AGAIN} again once this rotation is over"
-        )
+        note(f"the thief may have those new keys: run {AGAIN} --revoke-tokens after this rotation")
         return
-    note(f"{node} may have had those new keys, so they are replaced as well")
-    rotate(settings, reason, detach=False)
+    note("the thief may have had those new keys, so they are replaced as well")
+    rotate(settings, reason, detach=False, keep=keep)
 
 
 class RotationWatch:
@@ -162,7 +185,7 @@ def exposed(client: Client, node_id: str) -> list[str]:
         lines.append(f"every node can open all secrets, so these too: {_names(others)}")
     return [
         *lines,
-        "API tokens that were used through that node, or lie on its disk: cube token ls",
+        "certificates of sites and the ACME account (secrets cert/NAME and acme/account), if you have any",
         "what else was on its disk: volumes, SSH and TLS keys, logins of the Docker Engine",
     ]
 

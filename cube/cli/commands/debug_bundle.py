@@ -11,7 +11,7 @@ from collections.abc import Callable, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from typing import Any, BinaryIO
 
-from cube.cli.commands.debug_redaction import Redactor
+from cube.cli.commands.debug_redaction import Redactor, log_without_output, without_output
 from cube.cli.errors import in_words
 from cube.client.client import Client
 
@@ -63,7 +63,7 @@ class Bundle:
                 self._add_node(_safe(node["name"]), told)
         for name, told in found.items():
             if told is not None:
-                self._add(name, json.dumps(told, indent=1, ensure_ascii=False))
+                self._add(name, json.dumps(without_output(told), indent=1, ensure_ascii=False))
 
     def _try(self, what: str, ask: Callable[[Client], Any]) -> Any:
         """None: it could not be had, and `missing` says why."""
@@ -110,9 +110,11 @@ class Bundle:
     def _add_node(self, name: str, told: dict[str, Any]) -> None:
         for part in ("status", "raft", "gossip", "host", "stats"):
             if told.get(part) is not None:
-                self._add(f"nodes/{name}/{part}.json", json.dumps(told[part], indent=1))
+                self._add(
+                    f"nodes/{name}/{part}.json", json.dumps(without_output(told[part]), indent=1)
+                )
         if "log" in told:
-            self._add(f"nodes/{name}/agent.log", "\n".join(told["log"]) + "\n")
+            self._add(f"nodes/{name}/agent.log", log_without_output("\n".join(told["log"])) + "\n")
             self._add(f"nodes/{name}/metrics.txt", told["metrics"])
 
     def _add(self, name: str, text: str) -> None:

@@ -10,7 +10,8 @@ from __future__ import annotations
 import json
 import re
 
-HIDDEN = "(hidden)"
+from cube.model.redaction import HIDDEN as HIDDEN
+
 # Keys of a spec whose texts stay: names, kinds and policies.
 _SHOWN = frozenset((
     "name", "type", "schedule", "timezone", "overlap", "driver", "image", "user", "working_dir",
@@ -38,9 +39,34 @@ _PATTERNS = tuple(
         ),
     )
 )
+# Where a message quotes a task: after the name of a check, and after an exit code. Other messages quote such
+# messages, and may cut them, so everything up to the end is hidden.
+_QUOTE = (
+    r"(\bcheck [^\s:]+: |\bexit code -?\d+: |(?:exited with code|killed by signal) \d+ (?=\()"
+    r"|\[FATAL tini[^\]]*\] )"
+)
+_QUOTED_IN_MESSAGE, _QUOTED_IN_LOG = re.compile(_QUOTE + ".*", re.DOTALL), re.compile(_QUOTE + ".*")
 CHARS_MIN = 6  # of a hidden value that is looked for elsewhere: `sh` and `-c` are everywhere
 # Words, numbers and paths, which say nothing alone, and would take half of a log with them.
 _HARMLESS = re.compile(r"[a-z]{1,11}|[\d.:]+|(/[\w.-]{1,24})+/?")
+
+
+def without_output(tree: object) -> object:
+    """Return a JSON value without the text that tasks printed."""
+    match tree:
+        case dict():
+            return {key: without_output(value) for key, value in tree.items()}
+        case list():
+            return [without_output(value) for value in tree]
+        case str():
+            return _QUOTED_IN_MESSAGE.sub(rf"\1{HIDDEN}", tree)
+        case _:
+            return tree
+
+
+def log_without_output(text: str) -> str:
+    """Return an agent's log without the text that tasks printed."""
+    return _QUOTED_IN_LOG.sub(rf"\1{HIDDEN}", text)
 
 
 class Redactor:

@@ -167,19 +167,30 @@ def node_label(settings: Settings, name: str, labels: tuple[str, ...]) -> None:
 @click.argument("name", metavar="NODE")
 @click.option(
     "--compromised", is_flag=True,
-    help="Its disk may be in the wrong hands: also replace the cluster's CA and keys.",
+    help="Its disk may be in the wrong hands: also replace the cluster's CA, keys and API tokens.",
 )  # fmt: skip
+@click.option(
+    "--keep-tokens",
+    is_flag=True,
+    help="With --compromised: remove only the tokens that Cube stored on nodes.",
+)
 @yes_option
 @click.option("--detach", is_flag=True, help="Return immediately.")
-def node_rm(settings: Settings, name: str, compromised: bool, yes: bool, detach: bool) -> None:
+def node_rm(
+    settings: Settings, name: str, compromised: bool, keep_tokens: bool, yes: bool, detach: bool
+) -> None:
     """Remove a node that is down permanently. Tasks with volumes there wait for `cube volume
     recover`."""
     from cube.cli.commands.cluster_rotate_ca import exposed, rotate_after_theft
 
+    if keep_tokens and not compromised:
+        raise CommandError(USAGE, "--keep-tokens needs --compromised", hint=f"cube node rm {name}")
     client = settings.client
     found = client.node(name)
     losses = _losses(client, found)
     consequences = [*losses, *(["the cluster's CA and keys are replaced"] if compromised else [])]
+    if compromised and not keep_tokens:
+        consequences.append("all API tokens are removed, and you get a new one")
     if consequences and found.status in ("down", "left"):  # the API refuses to remove other nodes
         confirm(f"remove node {found.name}{settings.at_cluster}", consequences, yes=yes)
     advice = exposed(client, found.id) if compromised else []
@@ -193,13 +204,15 @@ def node_rm(settings: Settings, name: str, compromised: bool, yes: bool, detach:
     if not compromised:
         if client.scheme == "https":
             note(
-                "its disk still has the cluster's keys; if it was lost or stolen: cube cluster rotate-ca"
+                "its disk still has the cluster's keys; if it was lost or stolen: "
+                "cube cluster rotate-ca --revoke-tokens"
             )
         return
     note("change these, because they were readable there:")
     for line in advice:
         note(f"  {line}")
-    rotate_after_theft(settings, changed.name, detach=detach)
+    reason = f"node {changed.name} was compromised"
+    rotate_after_theft(settings, reason, keep_tokens=keep_tokens, node_id=found.id, detach=detach)
 
 
 def _losses(client: Client, node: NodeView) -> list[str]:

@@ -212,7 +212,14 @@ def restore(
     node_keys = _read_keys(keys, data_dir, again)
     saved = _read(file, node_keys, yes=yes)
     aside = _restore(
-        saved, data_dir, raft_address, names, node_keys, again, is_insecure=insecure, is_forced=force
+        saved,
+        data_dir,
+        raft_address,
+        names,
+        node_keys,
+        again,
+        is_insecure=insecure,
+        is_forced=force,
     )
     _print(settings, saved.header)
     if aside is not None:
@@ -293,7 +300,9 @@ def _read(file: str, keys: NodeKeys, *, yes: bool) -> Saved:
     try:
         if not Path(file).is_dir():
             return read_saved(Path(file), keys, confirm_unsigned)
-        saved = newest_saved(Path(file), keys, lambda name, why: note(clean(f"skipped {name!a}: {why}")))
+        saved = newest_saved(
+            Path(file), keys, lambda name, why: note(clean(f"skipped {name!a}: {why}"))
+        )
         if saved is None:
             raise CommandError(
                 NOT_FOUND,

@@ -15,6 +15,7 @@ from cube.model.ids import ClusterId, NodeId
 from cube.model.jointokens import JOIN_LIFETIME_MS
 from cube.model.places import OPERATOR_TOKEN_FILE
 from cube.model.trust import (
+    FIRST_OPERATOR,
     JOIN_SECRET_BYTES,
     KEY_BYTES,
     TOKEN_ID_CHARS,
@@ -160,7 +161,7 @@ def make_trust(
             id=operator.id,
             hash=secret_hash(operator.secret),
             role=TokenRole.OPERATOR,
-            description="first operator",
+            description=FIRST_OPERATOR,
             key=authority.token_key(operator.secret),
         ),
     )

@@ -132,6 +132,7 @@ STORY: list[Any] = [
     ("POST", "/v1/volumes/recover", {"name": "wiki_db", "node": "n2"}),
     ("POST", "/v1/raft/transfer", {"node": "n2"}),
     ("POST", "/tasks", BOOK_TASK), ("GET", "/tasks"), ("GET", "/nodes"), ("GET", "/stats"),
+    ("POST", "/v1/cluster/revoke-tokens", {"keep": ["0000000b"]}),
     ("POST", "/v1/cluster/rotate-ca", {"reason": "a laptop with a backup was stolen"}),
 ]  # fmt: skip
 

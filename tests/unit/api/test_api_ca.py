@@ -85,3 +85,19 @@ async def test_without_tokens_there_is_nothing_to_protect() -> None:
 async def test_a_reason_is_one_line(api: Served) -> None:
     await call(api, "POST", "/v1/cluster/rotate-ca", 422, {"reason": "two\nlines"})
     assert api.world.state.trust.rotation is None
+
+
+async def test_revocation_keeps_caller_and_refuses_requests_under_way(api: Served) -> None:
+    await call(api, "POST", "/v1/cluster/revoke-tokens", 200, {})
+    late = create_token(TokenRole.OPERATOR, id_="0000000f")
+    api.world.do(late, actor=f"token:{IDS['viewer']}")
+    trust = api.world.state.trust
+    assert (set(trust.tokens), trust.all_join_tokens()) == ({IDS["operator"]}, ())
+
+
+async def test_token_cannot_be_recomputed_from_the_log_and_the_cluster_key(api: Served) -> None:
+    headers = {**OPERATOR, "Idempotency-Key": "only-the-client-knows"}
+    async with api.client.post("/v1/tokens", json={"role": "viewer"}, headers=headers) as response:
+        made = await response.json()
+    recomputed = {api.shared.tokens.api_token(id_).id for id_ in api.world.state.outcomes}
+    assert recomputed and made["id"] not in recomputed

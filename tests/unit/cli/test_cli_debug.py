@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 
-from cube.cli.commands.debug_redaction import HIDDEN, Redactor
+from cube.cli.commands.debug_redaction import HIDDEN, Redactor, without_output
 from cube.model.jobfile.read import parse_toml
 from cube.model.jobfile.render import render
 from cube.model.trust import ApiToken, JoinToken, format_api_token, format_join_token
@@ -39,6 +39,7 @@ CANARIES = {
         "host",
         "secret",
         "config",
+        "output",
     )
 }
 TOKEN = format_api_token(ApiToken("0000000a", os.urandom(32)))
@@ -97,6 +98,7 @@ async def test_a_bundle_has_no_secret_in_it(tmp_path: Path) -> None:
             f"joining with {JOIN}",
             f"connecting to postgres://shop:{CANARIES['env']}@db/shop",
             KEY,
+            f"task_state message='check e: curl → exit code 1: {CANARIES['output']}'",
         )
         api.shared.diagnose = lambda: Diagnosis({"kernel": "6.1"}, lines)
         found = await collected(api, tmp_path)
@@ -161,3 +163,9 @@ def test_what_was_hidden_is_hidden_everywhere_unless_it_is_a_word() -> None:
     redactor.spec({"env": {"A": 'pa"ss-7', "B": "postgres", "C": "8080", "D": "/var/lib/data"}})
     text = 'pa"ss-7 postgres:8080 /var/lib/data ' + json.dumps('x pa"ss-7')
     assert redactor.text(text) == f'{HIDDEN} postgres:8080 /var/lib/data "x {HIDDEN}"'
+
+
+@pytest.mark.parametrize("start", ["last failure: check db: ", "exited with code 127 "])
+def test_task_output_is_hidden_at_any_depth_of_a_bundle_file(start: str) -> None:
+    tree = [{"history": [{"message": f"{start}(first\nsecond)"}]}]
+    assert without_output(tree) == [{"history": [{"message": start + HIDDEN}]}]

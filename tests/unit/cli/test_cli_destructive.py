@@ -95,6 +95,7 @@ DESTRUCTIVE_ROUTES = {
     "DELETE /v2/{name}/blobs/{digest}": "image rm",
     "DELETE /v2/{name}/manifests/{reference}": "image rm",
     "POST /tasks": "run",
+    "POST /v1/cluster/revoke-tokens": "cluster rotate-ca",
     "POST /v1/cluster/rotate-ca": "cluster rotate-ca",
     "POST /v1/jobs": "run",
     "POST /v1/jobs/{job}/rollback": "rollback",

@@ -272,3 +272,25 @@ def test_a_secret_that_does_not_open_fails_the_task_with_what_to_do() -> None:
         )  # fmt: skip
 
     in_world(scenario)
+
+
+@pytest.mark.parametrize(
+    ("value", "printed"),
+    [
+        ("Zq7!", "login failed for app/Zq7!"),
+        ("Zq-first-line\nZq-2", "got Zq-2 and Zq-first-line"),
+        ("Zq-cut-by-the-limit", "." * 197 + "Zq-cut-by-the-limit"),
+        ("postgres://app:Zq-password@db", "wrong: Zq-password"),
+    ],
+)
+def test_check_output_reaches_the_state_without_secrets(value: str, printed: str) -> None:
+    async def scenario(world: World) -> None:
+        data, fingerprint = world.values.seal("db", value.encode())
+        world.states.do(c.StoreVersion(StoredKind.SECRET, "db", data, len(value), fingerprint))
+        check = CheckSpec("up", CheckType.EXEC, command=("say", " " * 100 + printed, "1"))
+        [id_] = world.run(env={"PASSWORD": SecretRef("db")}, checks=(check,))
+        await world.until(lambda: "exit code 1" in world.task(id_).message)
+        output = world.task(id_).message.partition("exit code 1")[2]
+        assert "(hidden)" in output and "Zq" not in output
+
+    in_world(scenario)

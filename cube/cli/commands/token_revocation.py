@@ -1,0 +1,125 @@
+"""Revokes the cluster's tokens after a theft, without locking the caller out."""
+
+from __future__ import annotations
+
+import contextlib
+import datetime
+import os
+import tempfile
+from collections.abc import Sequence
+from pathlib import Path
+
+from cube.cli.context import Settings
+from cube.cli.exits import FAILED, CommandError, clean
+from cube.cli.output import age, answer, note, out
+from cube.client.client import Client
+from cube.client.clustertime import now
+from cube.model.levels import OWNERSHIP
+from cube.model.places import NODE_RECORD_FILE, OPERATOR_TOKEN_FILE
+from cube.model.trust import FIRST_OPERATOR, RESTORED_OPERATOR, parse_api_token
+
+RECENT = datetime.timedelta(days=30)
+ROUNDS_MAX = 5  # of removing tokens singly, while a thief may create more
+# The state does not record which data directory has such a token, so all of them count as stolen.
+_ON_A_NODE = (FIRST_OPERATOR, RESTORED_OPERATOR)
+
+
+def revoke_tokens(settings: Settings, *, keep_tokens: bool, stolen_node_id: str = "") -> list[str]:
+    """Revoke tokens, and return the ids of those that stay valid.
+
+    The caller's token is removed only after its replacement was saved or printed.
+    """
+    own = parse_api_token(settings.credentials.token or "").id
+    tokens = {token.id: token for token in settings.client.tokens()}
+    keep = [id_ for id_, one in tokens.items() if keep_tokens and one.description not in _ON_A_NODE]
+    # First the others: a thief may have filled the table, so that no new token would fit.
+    revoke_others(settings.client, [*keep, own])
+    if own not in keep:
+        description = tokens[own].description if own in tokens else ""
+        keep.append(_replace_own(settings, description, stolen_node_id))
+        revoke_others(settings.client, keep)
+    if keep_tokens:
+        note(
+            f"removed the tokens that Cube wrote to {OPERATOR_TOKEN_FILE} files; others stay valid"
+        )
+        note("check cube token ls: the node could create tokens, and recompute those of Cube 0.2.0")
+    else:
+        note("removed all other API tokens; create new ones with cube token create")
+    return keep
+
+
+def revoke_others(client: Client, keep: Sequence[str]) -> None:
+    """Remove all API tokens except those in `keep`, which includes the caller's."""
+    if client.settings().feature_level >= OWNERSHIP:
+        client.revoke_tokens(keep)
+        return
+    for _ in range(ROUNDS_MAX):
+        others = [token.id for token in client.tokens() if token.id not in keep]
+        if not others:
+            return
+        for id_ in others:
+            client.remove_token(id_)
+    raise CommandError(
+        FAILED, "new API tokens keep appearing", hint="cube cluster rotate-ca --revoke-tokens"
+    )
+
+
+def _replace_own(settings: Settings, description: str, stolen_node_id: str) -> str:
+    """Create an operator's token, hand it to the user, and return its id."""
+    source = settings.token_source()
+    if source is not None and Path(source).name == OPERATOR_TOKEN_FILE:
+        description = FIRST_OPERATOR
+    made = settings.client.create_token("operator", None, description)
+    if source is not None and _save(Path(source).resolve(), made.token, stolen_node_id):
+        note(f"saved your new API token in {source}")
+    else:
+        note("your new API token, which is not shown again:")
+        answer(settings, made)
+        if settings.output != "json":
+            out(made.token)
+    settings.use_token(made.token)
+    return made.id
+
+
+def _save(path: Path, token: str, stolen_node_id: str) -> bool:
+    """Replace a token file atomically. Return False if that fails, or the file is the stolen node's."""
+    from cube.adapters.file_disk import sync_path
+
+    with contextlib.suppress(OSError):
+        if (
+            stolen_node_id
+            and stolen_node_id.encode() in path.with_name(NODE_RECORD_FILE).read_bytes()
+        ):
+            return False
+    try:
+        if not path.is_file():
+            return False
+        fd, new = tempfile.mkstemp(prefix=f".{path.name}.", dir=path.parent)
+        try:
+            with open(fd, "w") as file:
+                os.fchown(fd, path.stat().st_uid, -1)  # under sudo, the file stays its user's
+                file.write(f"{token}\n")
+                file.flush()
+                os.fsync(fd)
+            os.replace(new, path)
+        finally:
+            Path(new).unlink(missing_ok=True)
+        sync_path(path.parent)
+    except OSError:
+        return False
+    return True
+
+
+def list_recent_nodes(client: Client) -> None:
+    """Print the nodes that joined lately, because a thief may have added one."""
+    recent = [
+        node
+        for node in client.nodes()
+        if node.joined_at and now() - datetime.datetime.fromisoformat(node.joined_at) < RECENT
+    ]
+    note(f"nodes that joined in the last {RECENT.days} days:" + ("" if recent else " none"))
+    for node in recent:
+        note(clean(f"  {node.name} at {node.http_address}, {age(node.joined_at)} ago"))
+    note(
+        "every node gets the new keys; for a node that you do not know: cube node rm --compromised"
+    )
