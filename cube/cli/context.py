@@ -72,7 +72,7 @@ class Settings(Options):
         if not self.credentials.is_found:
             return None
         context = self.target.context
-        if context is not None:
+        if context is not None and not (self.cacert or os.environ.get("CUBE_CACERT")):
             return str(self._contexts.token_file(context.name))
         return str(token_file_in(os.environ))
 

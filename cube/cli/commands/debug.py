@@ -22,7 +22,7 @@ ABOUT = """A bug report of Cube, made by `cube debug bundle` of release {version
 cluster/  state as one node has it     jobs/   versions, and why tasks do not run
 nodes/    what each node says of itself: its log, Raft, gossip, metrics, host
 
-Hidden: values of variables, arguments, labels and health checks and their output; tokens, keys and passwords.
+Hidden: values of variables, arguments, labels, health checks and their output; tokens, keys, passwords.
 Not hidden: names, addresses, images, paths, and what the agents have logged. Look before you send it.
 
 Missing: {missing}

@@ -39,8 +39,8 @@ _PATTERNS = tuple(
         ),
     )
 )
-# Where a message quotes a task: after the name of a check, and after an exit code. Other messages quote such
-# messages, and may cut them, so everything up to the end is hidden.
+# Where a message quotes a task: after the name of a check, and after an exit code. Other messages quote
+# such messages, and may cut them, so everything up to the end is hidden.
 _QUOTE = (
     r"(\bcheck [^\s:]+: |\bexit code -?\d+: |(?:exited with code|killed by signal) \d+ (?=\()"
     r"|\[FATAL tini[^\]]*\] )"

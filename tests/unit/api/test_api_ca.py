@@ -2,18 +2,23 @@
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import AsyncIterator
 from typing import Any
 
+import msgspec
 import pytest
 
 from cube.adapters.trust.authority import X509Certificates
 from cube.adapters.trust.envelope import seal_envelope
 from cube.api.auth import Access
+from cube.cli.commands.token_revocation import revoke_tokens
+from cube.cli.context import Settings
 from cube.model import commands as c
 from cube.model.ids import ClusterId
+from cube.model.levels import OWNERSHIP
 from cube.model.rotation import ca_id
-from cube.model.trust import TokenRole
+from cube.model.trust import FIRST_OPERATOR, TokenRole
 from cube.services.joining.certificates import CA_KEY_PURPOSE
 from cube.services.joining.keyring import first_gossip_key
 from tests.fakes.keys import NODE_KEYS
@@ -101,3 +106,15 @@ async def test_token_cannot_be_recomputed_from_the_log_and_the_cluster_key(api: 
         made = await response.json()
     recomputed = {api.shared.tokens.api_token(id_).id for id_ in api.world.state.outcomes}
     assert recomputed and made["id"] not in recomputed
+
+
+@pytest.mark.parametrize("level", [OWNERSHIP - 1, OWNERSHIP])
+async def test_keep_tokens_removes_only_the_token_stored_on_a_node(api: Served, level: int) -> None:
+    stored = create_token(TokenRole.OPERATOR, id_="0000000f")
+    api.world.do(msgspec.structs.replace(stored, description=FIRST_OPERATOR))
+    api.world.state = msgspec.structs.replace(api.world.state, level=level)
+    settings = Settings()
+    settings.take(addr=f"http://{api.address}", token=OPERATOR["Authorization"].split()[1])
+    await asyncio.to_thread(revoke_tokens, settings, keep_tokens=True)
+    settings.close()
+    assert set(api.world.state.trust.tokens) == {IDS["operator"], IDS["viewer"]}
