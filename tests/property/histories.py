@@ -34,7 +34,7 @@ from cube.model.spec import (
     SecretRef,
 )
 from cube.model.stored import StoredKind
-from cube.model.trust import GossipKey, TokenRecord, TokenRole
+from cube.model.trust import GossipKey, RevokeTokens, TokenRecord, TokenRole
 from cube.model.volumes import RelocateVolume
 from cube.statemachine.apply import apply
 from tests.builders import facts, group, job
@@ -200,6 +200,7 @@ def trust_bodies() -> st.SearchStrategy[c.Body]:
             st.sampled_from([b"", b"k" * 32, b"short"]),
         ),
         st.builds(c.RemoveToken, ids),
+        st.builds(RevokeTokens, st.tuples(ids)),
         st.builds(c.KeepTokenKey, ids, st.sampled_from([b"", b"k" * 32, b"x" * 32])),
         st.builds(c.InstallGossipKey, keys),
         st.builds(c.InstallGossipKey, keys),
