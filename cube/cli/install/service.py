@@ -17,6 +17,7 @@ from cube.cli.conceal import conceal_join_token
 from cube.cli.exits import FAILED, NOT_FOUND, TIMED_OUT, CommandError
 from cube.cli.install import systemd
 from cube.cli.install.host import (
+    PROGRAM,
     as_root,
     check_host,
     check_nobody_runs,
@@ -29,6 +30,7 @@ from cube.cli.install.host import (
 )  # fmt: skip
 from cube.cli.install.host_config import changed, template, values_of
 from cube.cli.install.join_token import TOKEN_FILE, token_to_join
+from cube.cli.install.ownership import check_root_only
 from cube.cli.install.systemd import NAME, UNIT
 from cube.cli.install.unit_file import CONFIG, MARK, UnitSettings, unit
 from cube.cli.output import note, out
@@ -57,6 +59,8 @@ def install(
         found = re.search(r"^User=(.+)$", unit_before, re.MULTILINE)
         user = found[1] if found else ""
     user = "" if user == "root" else user
+    if not user:
+        check_root_only(find_program(), Path(CONFIG), is_one_file=PROGRAM in os.environ)
     before = systemd.look()
     text = _read(CONFIG)
     text = changed(text or template(), values_of(flags, text), CONFIG)

@@ -1,0 +1,63 @@
+"""Refuse to make a root service of files that another account can replace."""
+
+from __future__ import annotations
+
+import os
+import shlex
+import stat
+import sys
+from collections.abc import Iterator
+from pathlib import Path
+
+import cube
+from cube.cli.exits import FAILED, CommandError
+
+
+def check_root_only(program: str, config: Path, *, is_one_file: bool) -> None:
+    """Raise CommandError if an account other than root can change what the service runs."""
+    paths = [Path(program), config]
+    if not is_one_file:
+        paths += [Path(sys.executable), Path(os.__file__), *_below(Path(cube.__file__).parent)]
+        if sys.prefix != sys.base_prefix:
+            paths += _below(Path(sys.prefix))
+    checked: set[Path] = set()
+    for path in paths:
+        if (weak := replaceable_part(path, checked)) is None:
+            continue
+        hint = "install Cube as root, in a directory that only root can write"
+        if path == config:
+            hint = f"chown root {shlex.quote(str(weak))} && chmod go-w {shlex.quote(str(weak))}"
+        elif is_one_file:
+            hint = f"sudo install -m 755 {shlex.quote(program)} /usr/local/bin/cube, and run that"
+        why = f"an account other than root can change {weak}, and could become root that way"
+        raise CommandError(FAILED, f"refusing to use {path} for a service of root", why, hint)
+
+
+def replaceable_part(path: Path, checked: set[Path]) -> Path | None:
+    """Return the first step to `path`, links included, that is not root's alone.
+
+    Steps in `checked` are skipped, and new ones are added to it.
+    """
+    for step in (*reversed(path.parents), path):
+        if step in checked or not os.path.lexists(step):
+            continue
+        checked.add(step)
+        about = step.lstat()
+        if about.st_uid != 0:
+            return step
+        if stat.S_ISLNK(about.st_mode):
+            if weak := replaceable_part(step.parent / step.readlink(), checked):
+                return weak
+            continue
+        is_shared = about.st_mode & stat.S_IWOTH or (about.st_mode & stat.S_IWGRP and about.st_gid)
+        # In a sticky directory, others cannot replace root's entries.
+        is_sticky = step != path and about.st_mode & stat.S_ISVTX
+        if is_shared and not is_sticky:
+            return step
+    return None
+
+
+def _below(top: Path) -> Iterator[Path]:
+    yield top
+    # Installers leave a world-writable lock file, which is never run.
+    yield from (path for path in top.rglob("*") if path != top / ".lock")
