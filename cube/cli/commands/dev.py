@@ -30,6 +30,7 @@ from cube.cli.context import Count, Settings, command
 from cube.cli.exits import FAILED, CommandError, complain
 from cube.cli.files.compose import words_of
 from cube.cli.files.job_files import FORMATS, JobFiles, ReadJob, read_job
+from cube.cli.files.read_gate import allow_read_option
 from cube.cli.files.stored_values import store
 from cube.cli.job_state import serves
 from cube.cli.output import Style, note, out
@@ -107,6 +108,7 @@ class DevCluster:
     "--run", "job", metavar="NAME|FILE", help="First job: hello, or a job or compose file."
 )
 @click.option("--keep", is_flag=True, help="Keep the data after the end.")
+@allow_read_option
 def dev(settings: Settings, nodes: int, job: str | None, keep: bool) -> int:
     """Start a temporary cluster on this machine, with real agents and real failures. Ctrl-C stops
     everything it started."""

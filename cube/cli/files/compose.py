@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING
 
 from cube.cli.exits import USAGE, CommandError
 from cube.cli.files.origin import directory_of
+from cube.cli.files.read_gate import ReadGate, project_environment
 from cube.cli.output import note
 
 if TYPE_CHECKING:
@@ -37,7 +38,8 @@ def read_compose(
 
     first = named[0][0]
     directory = directory_of(first)
-    variables = {**os.environ, PROJECT_VARIABLE: project} if project else dict(os.environ)
+    gate = ReadGate(directory)
+    variables = project_environment() | ({PROJECT_VARIABLE: project} if project else {})
     composed = tuple(
         ComposeFile(
             data,
@@ -67,8 +69,9 @@ def read_compose(
                     note(f"warning: {sentence}")
                 return found
             for path in found.paths:
-                files[path] = _read(directory, path)
+                files[path] = _read(gate, directory, path)
             for path in found.mounted:
+                gate.check(directory / path)
                 mounted[path] = files_at(directory / path)
     except BadConfig as bad:
         problems = "\n".join(str(error) for error in bad.errors)
@@ -90,12 +93,14 @@ def with_existing_volumes(client: Client, composed: Composed) -> Composed:
 HINT = "docs/compose.md lists every key and what becomes of it"
 
 
-def _read(directory: Path, path: str) -> bytes | None:
+def _read(gate: ReadGate, directory: Path, path: str) -> bytes | None:
     """None: it is not there. One byte more than what is accepted tells the reader that it is too long."""
     from cube.model.treetext import TEXT_BYTES_MAX
 
     try:
-        with (directory / Path(path).expanduser()).open("rb") as opened:
+        file = directory / Path(path).expanduser()
+        gate.check_file(file)
+        with file.open("rb") as opened:
             return opened.read(TEXT_BYTES_MAX + 1)
     except FileNotFoundError:
         return None

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import difflib
 import json
+import os
 import re
 import shlex
 import sys
@@ -14,6 +15,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 import click
 
 from cube.cli.exits import NOT_FOUND, USAGE, CommandError
+from cube.cli.files.read_gate import ReadGate, allow_read_option, allowed_paths
 from cube.cli.output import note
 
 if TYPE_CHECKING:
@@ -63,6 +65,8 @@ class JobFiles(NamedTuple):
         options += ["--project", self.project] if self.project else []
         for profile in self.profiles:
             options += ["--profile", profile]
+        for path in allowed_paths():
+            options += ["--allow-read", path]
         if len(self.names) == 1:
             return shlex.join([*options, self.names[0]])
         for name in self.names:
@@ -83,7 +87,7 @@ def job_files(function: Callable[..., Any]) -> Callable[..., Any]:
                      help="FILE; of several compose files, each is merged over those before it."),
     ):  # fmt: skip
         function = option(function)
-    return function
+    return allow_read_option(function)
 
 
 def named(
@@ -222,6 +226,9 @@ def read_file(file: str, format_: str | None) -> tuple[bytes, str]:
     if file == "-":
         return sys.stdin.buffer.read(JOB_BYTES_MAX + 1), format_ or "toml"
     path = Path(file)
+    # The user chose the name, but the project chose where a link leads. Shells name pipes /dev/fd/N.
+    if os.path.islink(path) and not file.startswith(("/dev/", "/proc/self/fd/")):
+        ReadGate(path.parent).check_file(path)
     try:
         with path.open("rb") as opened:
             data = opened.read(JOB_BYTES_MAX + 1)
@@ -248,7 +255,7 @@ def _instead_of(path: Path) -> list[str]:
         one
         for pattern, mark in (("*.toml", b"[groups."), ("*compose*.y*ml", b"services:"))
         for one in sorted(path.parent.glob(pattern))[:FILES_LOOKED_AT]
-        if _has(one, mark)
+        if os.path.isfile(one) and _has(one, mark)
     ]
     names = {one.name: one for one in there}
     near = difflib.get_close_matches(path.name, names, n=1)

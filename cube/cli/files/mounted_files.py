@@ -6,6 +6,7 @@ import os
 import stat
 from pathlib import Path
 
+from cube.cli.files.read_gate import real_path
 from cube.model.compose.hostpaths import FILES_MAX
 from cube.model.compose.surroundings import LocalFile, LocalFiles
 from cube.model.stored import CONFIG_BYTES_MAX
@@ -39,6 +40,8 @@ def _directory(top: Path) -> LocalFiles:
             name = str(Path(one.path).relative_to(top))
             if one.is_dir(follow_symlinks=False):
                 waiting.append(Path(one.path))
+            elif not real_path(one.path).is_relative_to(real_path(top)):
+                return LocalFiles(files, True, f"has {name!r}, a link that leads out of it")
             elif one.is_file():
                 files[name] = _file(Path(one.path), one.stat().st_mode)
             else:

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import os
 import subprocess
 import sys
 from collections.abc import Sequence
@@ -12,7 +11,9 @@ from cube.cli.context import Settings
 from cube.cli.exits import FAILED, NOT_FOUND, USAGE, CommandError
 from cube.cli.files.job_files import JobFiles
 from cube.cli.files.origin import directory_of
+from cube.cli.files.read_gate import project_environment
 from cube.cli.images import engine
+from cube.cli.images.build_paths import check_build
 from cube.cli.images.push import send
 from cube.cli.images.transfer import check_rights, own_name
 from cube.cli.output import note
@@ -47,10 +48,12 @@ def _build(settings: Settings, files: JobFiles, builds: Sequence[Build]) -> None
         except CommandError as error:  # another tag in the engine would not change the job
             error.hint = "image: shop/web:1    (of the service, in the compose file)"
             raise
+    directory = directory_of(files.names[0])
+    for one in builds:
+        check_build(one, directory)
     check_rights(settings.client.registry(), own_name(images[0])[0])
     engine.check()
     _check_buildkit(builds)
-    directory = directory_of(files.names[0])
     for one in builds:
         _run(one, directory)
     send(settings, images)
@@ -72,7 +75,7 @@ def _run(one: Build, directory: Path) -> None:
         words += ["--tag", image]
     if one.dockerfile:
         words += ["--file", "-"]
-    environment = {**_SAME_AGAIN, **os.environ, **dict(one.variables)}
+    environment = {**_SAME_AGAIN, **project_environment(), **dict(one.variables)}
     services = ", ".join(one.services)
     note(f"building {services}")
     try:

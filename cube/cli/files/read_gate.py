@@ -1,0 +1,91 @@
+"""Decide which of the user's files a project may read. Its author may be a stranger."""
+
+from __future__ import annotations
+
+import os
+import shlex
+from pathlib import Path
+
+import click
+
+from cube.cli.exits import USAGE, CommandError
+
+_ALLOWED = "cube.allow_read"
+_TOKEN_VARIABLES = ("CUBE_TOKEN", "CUBE_JOIN_TOKEN", "CUBE_AUTH_JOIN_TOKEN")
+
+
+def _remember(context: click.Context, _: click.Parameter, paths: tuple[str, ...]) -> None:
+    if "" in paths:  # an unset "$VARIABLE" must not allow the current directory
+        raise click.BadParameter("the path is empty")
+    context.meta[_ALLOWED] = paths
+
+
+allow_read_option = click.option(
+    "--allow-read",
+    multiple=True,
+    metavar="PATH",
+    expose_value=False,
+    callback=_remember,
+    help="Let the project read PATH outside of its directory. Can be repeated.",
+)
+
+
+def allowed_paths() -> tuple[str, ...]:
+    """Return the values of the current command's --allow-read."""
+    context = click.get_current_context(silent=True)
+    return () if context is None else tuple(context.meta.get(_ALLOWED, ()))
+
+
+def project_environment() -> dict[str, str]:
+    """Return the environment without Cube's tokens."""
+    return {name: value for name, value in os.environ.items() if name not in _TOKEN_VARIABLES}
+
+
+def real_path(path: Path | str) -> Path:
+    """Resolve links. Unlike Path.resolve(), do not raise on a loop."""
+    return Path(os.path.realpath(path))
+
+
+class ReadGate:
+    """The check that precedes every read on behalf of the project in `directory`."""
+
+    def __init__(self, directory: Path) -> None:
+        from cube.client.contexts import Contexts
+        from cube.model.places import default_data_dir
+
+        self._directory = real_path(directory)
+        self._allowed = [self._directory, *map(real_path, allowed_paths())]
+        private = (
+            Contexts(os.environ).directory,
+            Contexts({"HOME": os.environ.get("HOME", "")}).directory,
+            default_data_dir(os.environ, is_root=False),
+            default_data_dir(os.environ, is_root=True),
+            os.environ.get("CUBE_DATA_DIR"),
+            os.environ.get("CUBE_AUTH_JOIN_TOKEN_FILE"),
+            "/etc/cube/join-token",
+            "/proc",  # has the environments of processes
+        )
+        self._private = [real_path(one) for one in private if one and os.path.exists(one)]
+
+    def check(self, path: Path) -> None:
+        """Raise CommandError if `path` exists and the project may not read all that is below it."""
+        if not os.path.exists(path):
+            return
+        real = real_path(path)
+        what = f"refusing to read {str(real)!r}"
+        for private in self._private:
+            if real.is_relative_to(private) or private.is_relative_to(real):
+                why = f"{private} may hold Cube's credentials, which no project can read"
+                raise CommandError(USAGE, what, why, "use a path that has only the project's files")
+        if not any(real.is_relative_to(allowed) for allowed in self._allowed):
+            why = f"it is outside of the project's directory, {self._directory}"
+            hint = f"add --allow-read {shlex.quote(str(real))} if you trust the project with it"
+            raise CommandError(USAGE, what, why, hint)
+
+    def check_file(self, path: Path) -> None:
+        """Like check(), but also refuse FIFOs and devices, which may block forever."""
+        if real_path(path) == Path(os.devnull):  # the usual way to name an empty file
+            return
+        self.check(path)
+        if os.path.exists(path) and not (path.is_file() or path.is_dir()):
+            raise CommandError(USAGE, f"cannot read {path}: it is not a regular file")

@@ -1,0 +1,115 @@
+"""A project reads only its own files."""
+
+from __future__ import annotations
+
+import os
+from pathlib import Path
+
+import click
+import pytest
+from click.testing import CliRunner
+
+from cube.cli.exits import CommandError
+from cube.cli.files.job_files import JobFiles, read_job
+from cube.cli.files.read_gate import allow_read_option
+from cube.cli.images.build_paths import check_build
+from cube.cli.install.ownership import replaceable_part
+
+
+@pytest.fixture
+def project(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
+    monkeypatch.setenv("HOME", str(tmp_path))
+    monkeypatch.delenv("XDG_CONFIG_HOME", raising=False)
+    (tmp_path / ".config/cube").mkdir(parents=True)
+    (tmp_path / ".config/cube/token").write_text("A=b\n")
+    (tmp_path / "outside").write_text("A=b\n")
+    (tmp_path / "shop/conf").mkdir(parents=True)
+    (tmp_path / "shop/conf/link").symlink_to("../../outside")
+    return tmp_path / "shop"
+
+
+def compose(project: Path, service: str, top: str = "") -> JobFiles:
+    file = project / "compose.yaml"
+    file.write_text(f"services:\n  web:\n    image: web\n    {service}\n{top}\n")
+    return JobFiles((str(file),))
+
+
+@pytest.mark.parametrize(
+    ("service", "top"),
+    [
+        ("env_file: ../outside", ""),
+        ("env_file: ~/outside", ""),
+        ("env_file: /proc/self/environ", ""),
+        ("label_file: conf/link", ""),
+        ("volumes: ['./conf/link:/a:ro']", ""),
+        ("volumes: ['./conf:/a:ro']", ""),
+        ("secrets: [a]", "secrets: {a: {file: conf/link}}"),
+        ("configs: [a]", "configs: {a: {file: conf/link}}"),
+        ("extends: {file: ../outside, service: a}", ""),
+        ("", "include: [../outside]"),
+    ],
+)
+def test_file_outside_of_project_is_refused(project: Path, service: str, top: str) -> None:
+    with pytest.raises(CommandError, match=r"refusing to read|has errors") as refusal:
+        read_job(compose(project, service, top))
+    assert "refusing" in str(refusal.value) or "./conf:" in service
+
+
+@pytest.mark.parametrize("name", [".env", "compose.yaml"])
+def test_project_file_that_links_outside_is_refused(project: Path, name: str) -> None:
+    files = compose(project, "")
+    (project / name).unlink(missing_ok=True)
+    (project / name).symlink_to("../outside")
+    with pytest.raises(CommandError, match="refusing to read"):
+        read_job(files)
+
+
+def test_fifo_is_refused(project: Path) -> None:
+    os.mkfifo(project / "fifo")
+    with pytest.raises(CommandError, match="not a regular file"):
+        read_job(compose(project, "env_file: fifo"))
+
+
+@pytest.mark.parametrize(("file", "is_read"), [("outside", True), (".config/cube/token", False)])
+def test_allow_read_opens_all_but_credentials(project: Path, file: str, is_read: bool) -> None:
+    @click.command()
+    @allow_read_option
+    def command() -> None:
+        read_job(compose(project, f"env_file: ../{file}"))
+
+    result = CliRunner().invoke(command, ["--allow-read", str(project.parent)])
+    assert (result.exit_code == 0) == is_read
+
+
+def test_token_variable_is_hidden(project: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("CUBE_TOKEN", "canary")
+    job = read_job(compose(project, "environment: [CUBE_TOKEN, 'A=${CUBE_TOKEN:-}']"))
+    assert b"canary" not in job.data + b"".join(one.data for one in job.to_store)
+
+
+@pytest.mark.parametrize(
+    "build",
+    [
+        "context: ..",
+        "dockerfile: conf/link",
+        "additional_contexts: {a: ..}",
+        "ssh: [a=../outside]",
+        "cache_from: ['type=local,src=..']",
+        "secrets: [a]",
+        "secrets: [b]",
+    ],
+)
+def test_build_path_outside_of_project_is_refused(project: Path, build: str) -> None:
+    top = "secrets: {a: {file: ../outside}, b: {file: 'x,env=HOME'}}"
+    [found] = read_job(compose(project, f"build: {{{build}}}", top)).builds
+    with pytest.raises(CommandError, match=r"refusing to read|cannot build with"):
+        check_build(found, project)
+
+
+def test_program_in_writable_directory_is_replaceable(tmp_path: Path) -> None:
+    (tmp_path / "open").mkdir()
+    (tmp_path / "open").chmod(0o777)
+    (tmp_path / "open/cube").touch()
+    (tmp_path / "link").symlink_to("open/cube")
+    assert replaceable_part(tmp_path / "link", set()) is not None
+    assert replaceable_part(Path("/bin/sh"), set()) is None
