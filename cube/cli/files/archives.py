@@ -142,7 +142,8 @@ def _unpack_one(
         counts.files += 1
         counts.bytes += member.size
     elif member.issym():
-        if _stays_inside(directory, target, member.linkname):
+        top = directory / place.name
+        if _stays_inside(directory if target == top else top, target, member.linkname):
             _make_way(target)
             target.symlink_to(member.linkname)
         elif target == directory / place.name:  # all that there is

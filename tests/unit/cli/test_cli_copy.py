@@ -292,3 +292,8 @@ def test_what_is_cut_off_leaves_the_old_file(tmp_path: Path) -> None:
 )  # fmt: skip
 def test_which_of_the_two_is_in_a_task(text: str, found: There | None) -> None:
     assert _there(text) == found
+
+
+def test_link_to_a_neighbour_of_the_copy_is_left_out(tmp_path: Path) -> None:
+    counts = unpack(archive(("top", DIR, ""), ("top/a", SYM, "../.ssh/key")), tmp_path, "copy")
+    assert counts.left_out == ["top/a -> ../.ssh/key"]
