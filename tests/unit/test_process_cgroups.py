@@ -159,3 +159,13 @@ def test_a_limit_that_cannot_be_written_is_told_with_its_file(tmp_path: Path) ->
 def test_members_are_read_from_all_hierarchies(tmp_path: Path) -> None:
     (tmp_path / "cgroup.procs").write_text("12\n345\n")
     assert cgroup_pids([str(tmp_path), str(tmp_path / "absent")]) == {12, 345}
+
+
+def test_version_2_parents_protect_the_memory_that_their_tasks_reserve(tmp_path: Path) -> None:
+    (tmp_path / "cgroup.controllers").write_text("memory")
+    first, second = detect(tmp_path, "cube", "node-1"), detect(tmp_path, "cube", "node-2")
+    first.create("task.1", LIMITS)
+    first.create("task.2", LIMITS)
+    second.create("task.3", LIMITS)
+    assert (tmp_path / "cube/node-1/memory.low").read_text() == str(128 << 20)
+    assert (tmp_path / "cube/memory.low").read_text() == str(192 << 20)

@@ -7,6 +7,7 @@ which the supervisors use; this is the agent's half: which hierarchies there are
 
 from __future__ import annotations
 
+import contextlib
 import errno
 import os
 from collections.abc import Iterator
@@ -71,7 +72,22 @@ class Cgroups:
                 ):
                     continue
                 _write(directory / file, value, is_optional=is_optional)
+        self._protect_parents()
         return made
+
+    def _protect_parents(self) -> None:
+        """Set `memory.low` of the node's group and of Cube's to the sum of their children's.
+
+        On version 2, a group is protected only as far as its parents are. A failure costs only
+        that protection until the next change, so it does not stop a task.
+        """
+        if self.version != "2" or "memory" not in self.controllers:
+            return
+        home = self.homes[""]
+        for parent in (home, home.parent):
+            with contextlib.suppress(OSError, ValueError):
+                total_bytes = sum(int(file.read_text()) for file in parent.glob("*/memory.low"))
+                (parent / "memory.low").write_text(str(total_bytes))
 
     def leftovers(self) -> Iterator[str]:
         """Names of all groups of this node."""
@@ -84,6 +100,7 @@ class Cgroups:
     def remove(self, name: str) -> None:
         """Gone, unless something lives in it."""
         remove_cgroups(self.directories(name))
+        self._protect_parents()
 
     def remove_homes(self) -> None:
         """The node's own directories are gone, unless a group is left in them."""
