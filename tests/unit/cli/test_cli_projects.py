@@ -73,7 +73,7 @@ def test_linked_file_belongs_to_the_directory_of_the_link(tmp_path: Path) -> Non
     (staging / "compose.yaml").symlink_to("../production/compose.yaml")
     for directory in (production, staging):
         (directory / ".env").write_text(f"STAGE={directory.name}")
-    name, _, env = converted(staging)
+    name, _, env = converted(staging, "--allow-read", str(production))
     assert (name, env["STAGE"]) == ("staging", "staging")
 
 
