@@ -106,5 +106,8 @@ def test_tasks_outlive_whatever_befalls_the_agent_of_a_service() -> None:
         assert "/var/lib/cube" in told
         assert host.run("pgrep", "--full", "^sleep 1000000").stdout.split() == [str(task)]
         assert host.run("systemctl", "is-enabled", "cube", code=None).returncode != 0
-        assert "stopped 1 task" in host.cube("agent", "uninstall", "--stop-tasks", "--yes")
+        told = host.cube("agent", "uninstall", "--stop-tasks", "--yes")
+        assert "stopped 1 task" in told
+        assert "docker image ls" in told
+        assert "(the program)" in told
         assert host.run("pgrep", "--full", "^sleep 1000000", code=1).stdout == ""

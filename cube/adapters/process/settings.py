@@ -7,14 +7,17 @@ import msgspec
 from cube.adapters.process.accounts import CLAIMS
 from cube.model.allowed import ACCOUNTS_DEFAULT, USERS_DEFAULT, account_range, process_words
 
+CGROUP_ROOT = "/sys/fs/cgroup"
+CGROUP_PARENT = "cube"
+
 
 class ProcessSettings(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     """Disk for output: 2 streams × log_segments × log_segment_bytes a task (and 1/8 for times)."""
 
     log_segment_bytes: int = 10 * 1024 * 1024
     log_segments: int = 2
-    cgroup_root: str = "/sys/fs/cgroup"
-    cgroup_parent: str = "cube"  # a group of this name below each hierarchy's root
+    cgroup_root: str = CGROUP_ROOT
+    cgroup_parent: str = CGROUP_PARENT  # a group of this name below each hierarchy's root
     allow: tuple[str, ...] = ()  # of cube.model.allowed.PROCESS_ALLOW_WORDS
     users: tuple[str, ...] = USERS_DEFAULT  # whom tasks may name, under an agent that is root
     user: str = ""  # of tasks that name none; empty: each has an account of its own

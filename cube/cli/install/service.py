@@ -5,11 +5,14 @@ from __future__ import annotations
 import contextlib
 import os
 import re
+import sys
 import time
 from collections.abc import Mapping
 from pathlib import Path
 from typing import Any
 
+from cube.adapters.process.settings import CGROUP_PARENT, CGROUP_ROOT
+from cube.adapters.task_files import ROOTS
 from cube.agent.beating import is_ready
 from cube.agent.drivers import runs_processes
 from cube.agent.whereabouts import SystemHost
@@ -195,7 +198,21 @@ def uninstall(*, stop_tasks: bool) -> None:
         )
         note(f"to stop them: {as_root()}cube agent uninstall --stop-tasks")
     note(f"what stays: {data_dir} (this node's state), volumes, {CONFIG}")
+    for leftover in _leftovers():
+        note(f"  and {leftover}")
     note("the cluster still has this node: cube node rm NAME, on another one, removes it")
+
+
+def _leftovers() -> list[str]:
+    """Describe what stays on this host besides the node's state and configuration."""
+    found = ["images that tasks used, including the cluster's own (docker image ls)"]
+    found.append(f"{find_program()} (the program)")
+    if PROGRAM in os.environ:
+        found.append(f"{Path(sys.prefix).parent} (the unpacked program)")
+    paths = [path for root in ROOTS for path in Path(root).glob("cube-[0-9]*")]
+    cgroups = Path(CGROUP_ROOT)
+    paths += [*cgroups.glob(CGROUP_PARENT), *cgroups.glob(f"*/{CGROUP_PARENT}")]
+    return found + [f"{path} (until the next boot)" for path in sorted(paths)]
 
 
 def _stop_tasks(config: Config) -> int:
