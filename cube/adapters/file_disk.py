@@ -22,13 +22,15 @@ def sync_path(path: Path) -> None:
         os.close(fd)
 
 
-def write_atomically(path: Path, data: bytes) -> None:
-    """Replaces `path` durably, for its owner only. A kill leaves the old content or the new. Raises
-    OSError."""
+def write_atomically(path: Path, data: bytes, mode: int = 0o600) -> None:
+    """Replace `path` durably: a kill leaves the old content or the new. Raises OSError.
+
+    No other account may be able to write to its directory.
+    """
     new = path.with_name(path.name + ".new")
     fd = os.open(new, os.O_WRONLY | os.O_CREAT | os.O_TRUNC | os.O_CLOEXEC, 0o600)
     with open(fd, "wb") as file:
-        os.fchmod(fd, 0o600)  # what a crash left behind may have another mode
+        os.fchmod(fd, mode)  # what a crash left behind may have another mode
         file.write(data)
         file.flush()
         os.fsync(fd)

@@ -1,7 +1,12 @@
-"""The proxy of this node: Caddy in a container, reached by a socket in a directory of the data directory.
+"""The proxy of this node: Caddy in a container, configured through files and an admin socket.
 
-The directory is the container's as well. It holds the proxy's admin socket, which no network leads to, and
-the last document that it took: with that it starts again, whether an agent runs or not.
+The proxy faces the internet, so nothing that it can write is trusted. It has two directories:
+
+- `proxy/config`, mounted read-only: the last accepted document, with which it starts whether an agent
+  runs or not, and the answers to ACME challenges.
+- `proxy/admin`, mounted writable: its admin socket. The agent opens nothing else there.
+
+Their parent is closed to other accounts, so their own modes matter only inside the container.
 """
 
 from __future__ import annotations
@@ -10,56 +15,93 @@ import contextlib
 import json
 import os
 import re
+import stat
 from collections.abc import Mapping
 from pathlib import Path
 
 import aiohttp
 
+from cube.adapters.file_disk import write_atomically
 from cube.model.errors import Unavailable
-from cube.model.ingress import CHALLENGES, CONFIG_FILE, SOCKET
+from cube.model.ingress import (
+    ADMIN_DIRECTORY,
+    CHALLENGES,
+    CONFIG_FILE,
+    DIRECTORY,
+    PROXY_UID,
+    SOCKET,
+)
+from cube.model.spec import MountSpec, MountType
 from cube.network.sites import ADMIN_HOST
-from cube.ports.disk import Disk
 
-DIRECTORY = "ingress"  # in the data directory
 LOAD_TIMEOUT_S = 20.0  # of a document with thousands of certificates
 ANSWER_BYTES_MAX = 4_096
-_TOKEN = re.compile(
-    r"[A-Za-z0-9_-]{1,200}"
-)  # what RFC 8555 makes them of; it becomes a file's name
+REASON_CHARS_MAX = 500
+_TOKEN = re.compile(r"[A-Za-z0-9_-]{1,200}")  # the alphabet of RFC 8555; it becomes a file name
 _URL = f"http://{ADMIN_HOST}/load"
 
 
 class CaddyProxy:
     """cube.ports.sites.SiteProxy."""
 
-    def __init__(self, data_dir: Path, disk: Disk) -> None:
-        self._directory = data_dir.absolute() / DIRECTORY
-        self._disk = disk
-        self.user = f"{os.geteuid()}:{os.getegid()}" if os.geteuid() else ""
+    def __init__(self, data_dir: Path) -> None:
+        self._root = data_dir.absolute() / "proxy"
+        self._config = self._root / "config"
+        self._socket = self._root / "admin" / SOCKET
+        # Earlier releases mounted this directory writable. Nothing in it is ever opened.
+        self._old_directory = data_dir.absolute() / "ingress"
+        # An agent that is not root can connect only to a socket of its own account.
+        uid, gid = (os.geteuid(), os.getegid()) if os.geteuid() else (PROXY_UID, PROXY_UID)
+        self.user = f"{uid}:{gid}"
 
-    def directory(self, document: bytes) -> str:
-        if self._disk.read(f"{DIRECTORY}/{CONFIG_FILE}") is None:
-            self._keep(document)
-        # One that was killed leaves its socket; the next would answer there all the same.
+    def mounts(self, document: bytes) -> tuple[MountSpec, ...]:
+        try:
+            for directory, mode in (
+                (self._root, 0o700),
+                (self._config, 0o755),
+                (self._config / CHALLENGES, 0o755),
+                (self._socket.parent, 0o777),  # an operator may choose the proxy's user
+            ):
+                directory.mkdir(mode, exist_ok=True)
+                directory.chmod(mode)
+            if self.is_outdated() or not (self._config / CONFIG_FILE).exists():
+                self._write(CONFIG_FILE, document)
+            if self.is_outdated():
+                # Renaming touches nothing inside, however large or deep the tree is.
+                retired = self._root / f"old-{self._old_directory.lstat().st_ino}"
+                self._old_directory.rename(retired)
+        except OSError as error:
+            raise Unavailable(f"cannot prepare {self._root}: {error.strerror}") from error
         with contextlib.suppress(OSError):
-            os.unlink(self._directory / SOCKET)
-        return str(self._directory)
+            self._socket.unlink()  # left by a proxy that was killed
+        return (
+            MountSpec(MountType.BIND, DIRECTORY, str(self._config), read_only=True),
+            MountSpec(MountType.BIND, ADMIN_DIRECTORY, str(self._socket.parent)),
+        )
+
+    def is_outdated(self) -> bool:
+        return os.path.lexists(self._old_directory)
 
     def answer(self, challenges: Mapping[str, str]) -> None:
-        there = self._directory / CHALLENGES
         names = {token for token in challenges if _TOKEN.fullmatch(token)}
         for name in names:
-            self._disk.replace(f"{DIRECTORY}/{CHALLENGES}/{name}", challenges[name].encode())
-        for path in there.iterdir() if there.is_dir() else ():
-            if path.name not in names:
-                self._disk.delete(f"{DIRECTORY}/{CHALLENGES}/{path.name}")
+            self._write(f"{CHALLENGES}/{name}", challenges[name].encode())
+        try:
+            for path in (self._config / CHALLENGES).iterdir():
+                if path.name not in names:
+                    path.unlink()
+        except OSError as error:
+            raise Unavailable(f"cannot remove old challenges: {error.strerror}") from error
 
-    def _keep(self, document: bytes) -> None:
-        self._disk.replace(f"{DIRECTORY}/{CONFIG_FILE}", document)
+    def _write(self, name: str, data: bytes) -> None:
+        try:
+            write_atomically(self._config / name, data, 0o644)
+        except OSError as error:
+            raise Unavailable(f"cannot write {self._config / name}: {error.strerror}") from error
 
     def mark(self) -> object:
         try:
-            found = os.stat(self._directory / SOCKET)
+            found = self._socket.lstat()
         except OSError:
             return None
         return found.st_ino, found.st_ctime_ns
@@ -68,33 +110,48 @@ class CaddyProxy:
         try:
             status, answer = await self._post(document)
         except (aiohttp.ClientError, OSError, TimeoutError) as error:
-            raise Unavailable(f"the proxy is not responding: {error}") from error
+            raise Unavailable(f"the proxy is not responding: {_printable(error)}") from error
         if status != 200:
             return _reason(answer) or f"status {status}"
-        self._keep(document)
+        self._write(CONFIG_FILE, document)
         return ""
 
     async def _post(self, document: bytes) -> tuple[int, bytes]:
-        # By a descriptor: the path of a socket has 107 bytes at most, and directories may be deep.
-        there = os.open(self._directory, os.O_PATH | os.O_DIRECTORY | os.O_CLOEXEC)
+        # Connecting through the descriptor reaches the inode that was checked, even if the name is
+        # replaced meanwhile. It also avoids the limit of 107 bytes on the path of a socket.
+        fd = os.open(self._socket, os.O_PATH | os.O_NOFOLLOW | os.O_CLOEXEC)
         try:
-            connector = aiohttp.UnixConnector(f"/proc/self/fd/{there}/{SOCKET}")
-            timeout = aiohttp.ClientTimeout(total=LOAD_TIMEOUT_S)
+            found = os.fstat(fd)
+            if not stat.S_ISSOCK(found.st_mode) or found.st_nlink != 1:
+                raise OSError(f"{SOCKET} is not a socket of the proxy")
             async with (
-                aiohttp.ClientSession(connector=connector, timeout=timeout) as session,
+                aiohttp.ClientSession(
+                    connector=aiohttp.UnixConnector(f"/proc/self/fd/{fd}"),
+                    timeout=aiohttp.ClientTimeout(total=LOAD_TIMEOUT_S),
+                    auto_decompress=False,
+                ) as session,
                 session.post(
-                    _URL, data=document, headers={"Content-Type": "application/json"}
+                    _URL,
+                    data=document,
+                    headers={"Content-Type": "application/json", "Accept-Encoding": "identity"},
+                    allow_redirects=False,
                 ) as answer,
             ):
                 return answer.status, await answer.content.read(ANSWER_BYTES_MAX)
         finally:
-            os.close(there)
+            os.close(fd)
 
 
 def _reason(answer: bytes) -> str:
-    """Of `{"error": "…"}`; empty: it is none."""
+    """Return the message of `{"error": "…"}`, or an empty string for any other answer."""
     try:
-        told = json.loads(answer)
-    except ValueError:
+        parsed = json.loads(answer)
+    except (ValueError, RecursionError):
         return ""
-    return str(told.get("error", "")) if isinstance(told, dict) else ""
+    message = parsed.get("error") if isinstance(parsed, dict) else None
+    return _printable(message) if isinstance(message, str) else ""
+
+
+def _printable(message: object) -> str:
+    """Shorten text from the proxy to one line that is safe to log."""
+    return "".join(char if char.isprintable() else " " for char in str(message)[:REASON_CHARS_MAX])

@@ -25,7 +25,7 @@ class NodeSites:
         """`why_not`: see SiteLoop."""
         self._base = base
         self.loop = SiteLoop(
-            base.node_id, base.feed, CaddyProxy(base.data_dir, base.disk), X509SiteCertificates(),
+            base.node_id, base.feed, CaddyProxy(base.data_dir), X509SiteCertificates(),
             base.values, base.clock, why_not,
         )  # fmt: skip
 
@@ -49,6 +49,7 @@ class NodeSites:
 
         return {
             "proxy": self.loop.run(),
+            "outdated_proxy": self.loop.replace_outdated(propose),
             "ingress": keep_ingress(
                 base.feed, lambda: node.log.status().leads, propose, entropy.short_id, base.clock
             ),

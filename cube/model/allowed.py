@@ -27,7 +27,7 @@ ALLOW_WORDS = (
 PROCESS_ALLOW_WORDS = ("root",)  # as user or group, where the agent is root itself; and so anybody
 AS_USER = "user:"  # before an account of [drivers.process] users, where it stands among such words
 ANY_USER = "*"  # in `users`: any account but root
-USERS_DEFAULT = ("nobody",)  # who by convention owns nothing on any host
+USERS_DEFAULT: tuple[str, ...] = ()  # not even `nobody`: many containers run with its uid
 NOBODY = 65_534  # on nearly all of them
 # Of tasks that name nobody, under a root agent. Not people's (up to 60000 on Debian, Ubuntu and Fedora),
 # nor systemd's (its DynamicUser ends with 65519, its containers begin with 524288), nor those that

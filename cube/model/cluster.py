@@ -167,6 +167,7 @@ class JobVersion(msgspec.Struct, frozen=True):
     edits: tuple[str, ...] = ()
     pinned: tuple[str, ...] = ()
     looked_up: tuple[str, ...] = ()
+    approved: bool = False  # only in the proxy's job: see cube.model.proxy_trust
 
     def known_images(self) -> Iterator[tuple[str, str]]:
         """Of each group whose image's digest is known: the reference and the digest."""

@@ -23,8 +23,9 @@ from cube.model.spec import (
 INGRESS_JOB = "cube-ingress"
 INGRESS_GROUP = "proxy"
 HTTP_PORT, HTTPS_PORT = 80, 443
-# In the proxy's container: a directory of its node, where the agent reaches it (adapters.site_proxy).
-DIRECTORY = "/run/cube"
+# In the proxy's container: the agent's files (read-only) and the admin socket (adapters.site_proxy).
+DIRECTORY, ADMIN_DIRECTORY = "/run/cube", "/run/cube-admin"
+PROXY_UID = 69_999  # above the accounts of people and of systemd, below those of process tasks
 CONFIG_FILE, SOCKET = "caddy.json", "admin.sock"
 CHALLENGES = "challenges"  # a directory there: a file for each open one, which has its answer
 
@@ -75,7 +76,7 @@ def site_port(group: GroupSpec) -> str:
 
 
 def ingress_job(image: str) -> JobSpec:
-    """As the cluster submits it. It may be changed like any other job."""
+    """As the cluster submits it. Only an operator may change it."""
     group = GroupSpec(
         driver=DriverName.DOCKER,
         image=image,

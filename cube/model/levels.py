@@ -33,6 +33,7 @@ OWNERSHIP = 4
 # `Struct`, `Struct.field` and `Enumeration.MEMBER` by the level that they came with; absent: 1.
 SINCE: dict[str, int] = {
     "ApplyPlan.seen_index": 2,
+    "JobVersion.approved": 4,
     "MountSpec.copy_to": 3,
     "RelocateVolume": 3,
     "StoredVersion.origin": 3,

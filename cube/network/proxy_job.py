@@ -12,7 +12,8 @@ from cube.model.ids import JobId
 from cube.model.images import canonical
 from cube.model.ingress import HTTP_PORT, HTTPS_PORT, INGRESS_GROUP, INGRESS_JOB, ingress_job
 from cube.model.lifecycle import NodeStatus
-from cube.model.spec import SPECS_BYTES_MAX, JobSpec, Protocol
+from cube.model.proxy_trust import is_trusted
+from cube.model.spec import SPECS_BYTES_MAX, JobSpec, JobType, Protocol
 from cube.network.sites import owners
 
 ACTOR = "leader"  # who has submitted a version that nobody has changed
@@ -22,10 +23,12 @@ IDLE_MS = 60_000  # after the last site: a job that is deleted and submitted ane
 def next_step(state: ClusterState, idle_ms: int, new_id: JobId) -> SubmitJob | DeleteJob | None:
     """What a leader proposes. `idle_ms`: since when there has been no site.
 
-    The job is made once, and is then a job like others: whoever changes it keeps what they wrote, also when
-    the last site goes. While nobody has, it follows the settings' image, and goes with the last site.
+    An operator's changes to the job are kept, also when the last site goes. A deployer's changes from
+    before level 4 are replaced. The unchanged job follows the settings' image, and goes with the last site.
     """
     job, image = state.job_named(INGRESS_JOB), state.settings.ingress.source
+    if job is not None and not is_trusted(state, job, job.versions[-1]):
+        return _replacement(job, image, new_id)
     if not owners(state.jobs):
         is_over = job is not None and is_as_made(job) and idle_ms >= IDLE_MS
         return DeleteJob(INGRESS_JOB) if is_over else None
@@ -41,6 +44,15 @@ def next_step(state: ClusterState, idle_ms: int, new_id: JobId) -> SubmitJob | D
     group = msgspec.structs.replace(group, image=image)
     spec = msgspec.structs.replace(job.spec, groups={INGRESS_GROUP: group})
     return SubmitJob(spec, new_id, job.version, SPECS_BYTES_MAX)
+
+
+def _replacement(job: Job, image: str, new_id: JobId) -> SubmitJob | DeleteJob | None:
+    """Return the command that replaces a job which nodes refuse to give the keys of sites."""
+    if job.spec.type is not JobType.SYSTEM:
+        return DeleteJob(INGRESS_JOB)  # a job cannot change its type
+    if job.stopped or job.spec == ingress_job(image):
+        return None  # in the second case a deployer has pushed the image; an operator must act
+    return SubmitJob(ingress_job(image), new_id, job.version, SPECS_BYTES_MAX)
 
 
 def is_as_made(job: Job) -> bool:

@@ -16,6 +16,7 @@ from cube.model.cluster import ClusterState, Job, Node, in_mesh
 from cube.model.derived import Derived, are_same
 from cube.model.ids import JobId, NodeId
 from cube.model.ingress import (
+    ADMIN_DIRECTORY,
     CHALLENGES,
     DIRECTORY,
     HTTP_PORT,
@@ -165,7 +166,7 @@ def document(sites: Sequence[Site], certificates: Mapping[str, Certificate]) -> 
         del servers["https"]
     return {
         "admin": {
-            "listen": f"unix/{DIRECTORY}/{SOCKET}",
+            "listen": f"unix/{ADMIN_DIRECTORY}/{SOCKET}",
             "origins": [ADMIN_HOST],
             "config": {"persist": False},  # the agent keeps it
         },

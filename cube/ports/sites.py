@@ -5,17 +5,24 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Protocol
 
+from cube.model.spec import MountSpec
 from cube.network.sites import Certificate
 
 
 class SiteProxy(Protocol):
     """The proxy of this node, a task like others. Documents are cube.network.sites.document, encoded."""
 
-    user: str  # whom a proxy runs as, so that both it and the agent can use its directory; empty: anybody
+    user: str  # the proxy's `uid:gid`, unless its job names a user
 
-    def directory(self, document: bytes) -> str:
-        """A directory of this host that a new proxy is to have, and begins with: what it took last, or for
-        the first one this document. Raises Unavailable."""
+    def mounts(self, document: bytes) -> tuple[MountSpec, ...]:
+        """Prepare and return the directories for a new proxy. Raises Unavailable.
+
+        The proxy starts with the last accepted document, or with `document` if there is none.
+        """
+        ...
+
+    def is_outdated(self) -> bool:
+        """Return whether the last proxy was started by a release that gave it a writable directory."""
         ...
 
     def answer(self, challenges: Mapping[str, str]) -> None:

@@ -3,22 +3,25 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import logging
 from collections.abc import Callable
 
 import msgspec
 
 from cube.model.cluster import ClusterState
-from cube.model.errors import BadPacket, DriverFailed, Unavailable
-from cube.model.ids import NodeId
-from cube.model.ingress import DIRECTORY, INGRESS_JOB
+from cube.model.commands import RestartTask
+from cube.model.errors import BadPacket, DriverFailed, OutcomeUnknown, Unavailable
+from cube.model.ids import NodeId, TaskId
+from cube.model.ingress import INGRESS_JOB
 from cube.model.launch import Launch
-from cube.model.spec import MountSpec, MountType
+from cube.model.proxy_trust import is_trusted
 from cube.model.stored import CERT, Stored
 from cube.network.certificates import secret_of
 from cube.network.sites import Certificate, SitePlanner, challenges_of, document
 from cube.ports.clock import Clock
 from cube.ports.sites import SiteCertificates, SiteProxy
+from cube.services.proposer import Propose
 from cube.services.state_feed import States
 from cube.services.stored_values import StoredValues
 from cube.services.within import within
@@ -44,6 +47,7 @@ class SiteLoop:
         why_not: Callable[[], str],
     ) -> None:
         """`why_not`: why no container of this node can have a directory of this host; empty: it can."""
+        self._node_id = node_id
         self._states = states
         self._proxy = proxy
         self._certificates = certificates
@@ -131,16 +135,43 @@ class SiteLoop:
             return None
 
     def ready(self, launch: Launch) -> Launch:
-        """A proxy gets the directory in which the agent reaches it, and begins with what is served now.
-        Raises DriverFailed."""
+        """Add the proxy's directories and user to a launch of the proxy. Raises DriverFailed."""
         if launch.job != INGRESS_JOB:
             return launch
         if reason := self._why_not():
             raise DriverFailed("no_directory", reason, transient=False)
+        state = self._states.state
+        if not _is_trusted_task(state, launch.task_id):
+            reason = f"no operator has submitted this version of {INGRESS_JOB}, or pushed its image"
+            raise DriverFailed("no_directory", reason, transient=False)
         try:
-            there = self._proxy.directory(self.document(self._states.state))
+            mounts = self._proxy.mounts(self.document(state))
         except Unavailable as error:
             raise DriverFailed("no_directory", str(error), transient=True) from error
-        mount = MountSpec(MountType.BIND, DIRECTORY, there)
         user = launch.user or self._proxy.user
-        return msgspec.structs.replace(launch, own_mounts=(mount,), user=user)
+        return msgspec.structs.replace(launch, own_mounts=mounts, user=user)
+
+    async def replace_outdated(self, propose: Propose) -> None:
+        """Restart this node's proxy if an earlier release started it. Runs until cancelled.
+
+        Such a proxy is root and owns its directory. It serves its last document until it is replaced.
+        """
+        await self._may_begin.wait()
+        restarted: set[TaskId] = set()
+        while True:
+            state = self._states.state
+            job = state.job_named(INGRESS_JOB) if self._proxy.is_outdated() else None
+            for task in () if job is None else state.tasks_of_job(job.id):
+                if task.node_id == self._node_id and task.serving and task.id not in restarted:
+                    with contextlib.suppress(Unavailable, OutcomeUnknown):
+                        _ = await propose(RestartTask(task.id), actor="node")
+                        restarted.add(task.id)
+            await asyncio.sleep(LOOK_S)
+
+
+def _is_trusted_task(state: ClusterState, task_id: TaskId) -> bool:
+    task, job = state.tasks.get(task_id), state.job_named(INGRESS_JOB)
+    if task is None or job is None or task.job_id != job.id:
+        return False
+    version = job.entry_of(task.version)
+    return version is not None and is_trusted(state, job, version)

@@ -26,6 +26,7 @@ from cube.statemachine import (
     network,
     nodes,
     plans,
+    proxy_job,
     repositories,
     rotation,
     runs,
@@ -69,9 +70,9 @@ def apply(state: ClusterState, entry: c.Entry) -> Step:
         state = timekeeping.corrected(state, entry, command.body)
         now_ms = state.now_ms
     draft = Draft(state, entry.index, entry.term, now_ms, command.actor)
-    outcome = _dispatch(draft, command.body)
+    outcome = proxy_job.refusal(draft, command.body) or _dispatch(draft, command.body)
     if not isinstance(outcome, Rejected) and not isinstance(command.body, c.ApplyPlan):
-        outcome = _specs_refusal(draft) or outcome
+        outcome = _specs_refusal(draft) or proxy_job.approve(draft, command.body) or outcome
     if isinstance(outcome, Rejected):
         events: tuple[Event, ...] = ()
         draft = Draft(state, entry.index, entry.term, now_ms)

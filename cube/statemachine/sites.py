@@ -2,9 +2,13 @@
 
 from __future__ import annotations
 
-from cube.model.ingress import sites_of
+from cube.model.cluster import Job
+from cube.model.ingress import SiteName, sites_of
+from cube.model.levels import OWNERSHIP
 from cube.model.outcome import Rejected, RejectReason
+from cube.model.proxy_trust import is_operator
 from cube.model.spec import JobSpec
+from cube.statemachine.deployments import last_stable
 from cube.statemachine.draft import Draft
 
 
@@ -23,4 +27,31 @@ def refusal(draft: Draft, spec: JobSpec) -> Rejected | None:
                 RejectReason.REFUSED,
                 f"groups.{wanted[site]}.ingress: {site} leads to job {job.name} already",
             )
+    if draft.level < OWNERSHIP or is_operator(draft.trust, draft.actor):
+        return None
+    for site in sorted(new):
+        owner = _owner(draft, site.host)
+        if owner is not None and owner.name != spec.name:
+            return Rejected(
+                RejectReason.REFUSED,
+                f"groups.{wanted[site]}.ingress: {site.host} belongs to job {owner.name}; "
+                f"only an operator can give {site} to another job",
+            )
     return None
+
+
+def _owner(draft: Draft, host: str) -> Job | None:
+    """Return the job that has the bare host name, or else the oldest job with a path below it."""
+    users = [
+        (bool(site.path), job.created_at_ms, job.id, job)
+        for job in draft.jobs_in_order()
+        for site in _held(job)
+        if site.host == host
+    ]
+    return min(users, key=lambda user: user[:3])[3] if users else None
+
+
+def _held(job: Job) -> set[SiteName]:
+    """Return the job's sites, including those that an automatic rollback would bring back."""
+    stable = job.entry_of(last_stable(job))
+    return {*sites_of(job.spec), *(() if stable is None else sites_of(stable.spec))}

@@ -26,13 +26,19 @@ CLUSTER = ClusterId("cluster-1")
 
 UNIFIED = Path("/sys/fs/cgroup/unified")  # version 2 beside version 1, with no limits, but real
 
+SETTINGS = ProcessSettings(users=("nobody",))  # tests name this account
+
 
 def settings_for(kind: str, tmp_path: Path) -> ProcessSettings:
     """The host's own groups, none, or those of version 2 on a host that has both."""
     roots = {"no groups": tmp_path / "nothing-mounted-here", "version 2": UNIFIED}
     if kind == "version 2" and not (UNIFIED / "cgroup.controllers").exists():
         pytest.skip("no second hierarchy here")
-    return ProcessSettings(cgroup_root=str(roots[kind])) if kind in roots else ProcessSettings()
+    return (
+        msgspec.structs.replace(SETTINGS, cgroup_root=str(roots[kind]))
+        if kind in roots
+        else SETTINGS
+    )
 
 
 class WallClock:
@@ -62,7 +68,7 @@ class ProcessRig:
         self.node_id = NodeId(f"node-{secrets.token_hex(4)}")
         # A parent of its own: what is left of the groups is found by nobody else, and removed.
         self.settings = msgspec.structs.replace(
-            settings or ProcessSettings(), cgroup_parent=f"cube-test-{secrets.token_hex(4)}"
+            settings or SETTINGS, cgroup_parent=f"cube-test-{secrets.token_hex(4)}"
         )
         self.changes: list[Observation] = []
         self.process_driver = self._new(CLUSTER, self.node_id)

@@ -397,7 +397,9 @@ async def test_a_node_says_who_runs_what_names_no_user(tmp_path: Path) -> None:
         ("daemon", ProcessSettings()),
         ("1", ProcessSettings(users=("daemon",))),
         ("54321", ProcessSettings()),
-        ("nobody:daemon", ProcessSettings()),  # nobody is not in that group
+        ("nobody", ProcessSettings()),
+        ("69999", ProcessSettings(users=("*",))),  # the uid of the proxy
+        ("nobody:daemon", ProcessSettings(users=("nobody",))),  # it is not in that group
         ("daemon:nogroup", ProcessSettings(users=("daemon",))),
         ("daemon", ProcessSettings(users=("daemon:nogroup",))),
         ("daemon", ProcessSettings(user="nobody", users=())),

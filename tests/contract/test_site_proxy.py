@@ -8,6 +8,7 @@ import http.client
 import json
 import os
 import shutil
+import socket
 import subprocess
 from collections.abc import AsyncIterator
 from pathlib import Path
@@ -33,8 +34,8 @@ class Running:
     def __init__(self, data: Path) -> None:
         self.ports = free_ports(2)
         self.disk = FileDisk(data)
-        self.proxy = CaddyProxy(data, self.disk)
-        self._directory = data / "ingress"
+        self.proxy = CaddyProxy(data)
+        self._directory = data / "proxy" / "config"
         self._process: subprocess.Popen[bytes] | None = None
 
     def document(self, *sites: Site) -> bytes:
@@ -43,11 +44,11 @@ class Running:
         for server, port in zip(("http", "https"), self.ports, strict=True):
             if server in made["apps"]["http"]["servers"]:
                 made["apps"]["http"]["servers"][server]["listen"] = [f"127.0.0.1:{port}"]
-        made["admin"]["listen"] = "unix/admin.sock"  # beside its configuration
+        made["admin"]["listen"] = "unix/../admin/admin.sock"
         return json.dumps(made).replace(DIRECTORY, str(self._directory)).encode()
 
     async def start(self) -> None:
-        assert self.proxy.directory(self.document()) == str(self._directory)
+        assert self.proxy.mounts(self.document())[0].source == str(self._directory)
         home = {"HOME": str(self._directory), "PATH": os.environ["PATH"]}
         self._process = subprocess.Popen(
             ["caddy", "run", "--config", "caddy.json"], cwd=self._directory, env=home,
@@ -121,3 +122,51 @@ async def test_what_it_refuses_changes_nothing(caddy: Running) -> None:
     caddy.kill()
     await caddy.start()
     assert caddy.ask("/")[0] == 308
+
+
+def test_proxy_is_not_root_and_can_write_only_its_socket_directory(tmp_path: Path) -> None:
+    proxy = CaddyProxy(tmp_path)
+    config, admin = proxy.mounts(b"{}")
+    assert config.read_only
+    assert list(Path(admin.source).iterdir()) == []
+    assert (tmp_path / "proxy").stat().st_mode & 0o077 == 0
+    assert int(proxy.user.partition(":")[0]) > 0
+
+
+def test_links_in_directory_of_earlier_release_are_not_followed(tmp_path: Path) -> None:
+    victim, old = tmp_path / "victim", tmp_path / "ingress"
+    victim.mkdir()
+    old.mkdir()
+    (victim / "file").write_text("kept")
+    (old / "caddy.json.new").symlink_to(victim / "file")
+    (old / "challenges").symlink_to(victim)
+    proxy = CaddyProxy(tmp_path)
+    assert proxy.is_outdated()
+    proxy.mounts(b"{}")
+    proxy.answer({"token": "answer"})
+    assert {path.name: path.read_text() for path in victim.iterdir()} == {"file": "kept"}
+    assert not proxy.is_outdated()
+
+
+@pytest.mark.parametrize("kind", ["symlink", "hard link", "fifo"])
+async def test_socket_replaced_by_proxy_is_not_connected_to(
+    kind: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.chdir(tmp_path)
+    proxy = CaddyProxy(tmp_path)
+    planted = Path(proxy.mounts(b"{}")[1].source) / "admin.sock"
+    with socket.socket(socket.AF_UNIX) as engine:
+        engine.bind("docker.sock")
+        engine.listen()
+        if kind == "fifo":
+            os.mkfifo(planted)
+        else:
+            (os.symlink if kind == "symlink" else os.link)(tmp_path / "docker.sock", planted)
+        with pytest.raises(Unavailable, match="not a socket"):
+            await proxy.load(b"{}")
+
+
+def test_private_key_with_pem_header_is_encoded_anew() -> None:
+    key = CERTIFICATE.key.replace("-----\n", "-----\nComment: $(id)\n\n", 1)
+    read = X509SiteCertificates().read((CERTIFICATE.chain + key).encode(), "shop.org")
+    assert read.key == CERTIFICATE.key

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 
 from cube.model.errors import Unavailable
+from cube.model.spec import MountSpec, MountType
 
 
 class FakeSiteProxy:
@@ -15,6 +16,7 @@ class FakeSiteProxy:
         self.serving = b""
         self.answers_to: dict[str, str] = {}
         self.loads = 0
+        self.outdated = False
         self.refusal = ""
         self.answers = True
         self._started = 0
@@ -24,9 +26,12 @@ class FakeSiteProxy:
         self._started += 1
         self.serving = b""
 
-    def directory(self, document: bytes) -> str:
+    def mounts(self, document: bytes) -> tuple[MountSpec, ...]:
         self.serving = self.serving or document
-        return "/data/ingress"
+        return (MountSpec(MountType.BIND, "/run/cube", "/data/proxy/config", read_only=True),)
+
+    def is_outdated(self) -> bool:
+        return self.outdated
 
     def answer(self, challenges: Mapping[str, str]) -> None:
         self.answers_to = dict(challenges)

@@ -79,7 +79,7 @@ async def test_what_jobs_may_ask_for_changes_while_the_agent_runs(
     for one in (before, after):
         permit(drivers, one)
         said.append((await drivers["process"].fingerprint()).attributes["allow"])
-    assert said == ["user:nobody", "root,user:web"]
+    assert said == ["", "root,user:web"]
 
 
 def test_who_starts_an_agent_is_told_what_processes_mean(tmp_path: Path) -> None:

@@ -16,6 +16,7 @@ from collections.abc import Iterator
 from pathlib import Path
 
 from cube.adapters.process.failures import transient
+from cube.model.ingress import PROXY_UID
 
 CLAIMS = "/var/lib/cube-accounts"  # of all agents of this host. On disk, as what the tasks own is
 _LAST = "last"  # a link to the number that was given last: each rests as long as the range allows
@@ -68,7 +69,7 @@ class Accounts:
     def _is_free(self, number: int) -> bool:
         if os.path.exists(self._claims / str(number)):  # what it leads to, that is
             return False
-        return not (_runs(number) or _is_listed(number))
+        return not (number == PROXY_UID or _runs(number) or _is_listed(number))
 
     def _link(self, target: str, name: str) -> None:
         new = self._claims / ".new"

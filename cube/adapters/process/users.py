@@ -20,6 +20,7 @@ from cube.model.allowed import (
     lacking,
     refusal,
 )
+from cube.model.ingress import PROXY_UID
 from cube.model.launch import Launch
 from cube.model.spec import ID_MAX
 
@@ -71,7 +72,8 @@ def _missing(asked: str, user: User, settings: ProcessSettings) -> tuple[str, ..
     if missing := lacking(asks_as_process(asked), ",".join(words)):
         return missing
     first, last = settings.accounts
-    if first <= user.uid <= last or first <= user.gid <= last:  # it is, or will be, another task's
+    # These ids are, or will be, another task's.
+    if any(first <= number <= last or number == PROXY_UID for number in (user.uid, user.gid)):
         return lacking(PROCESS_ALLOW_WORDS, ",".join(words))
     is_named = any(
         word in words for word in (AS_USER + asked, AS_USER + ANY_USER, *PROCESS_ALLOW_WORDS)

@@ -16,6 +16,7 @@ import re
 from cryptography import x509
 from cryptography.hazmat.primitives import hashes, serialization
 from cryptography.hazmat.primitives.asymmetric import ec
+from cryptography.hazmat.primitives.asymmetric.types import PrivateKeyTypes
 from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 
 from cube.adapters.trust.authority import usage
@@ -60,13 +61,7 @@ def _made(secret: bytes, host: str, period: int) -> Certificate:
         )
     )
     made = builder.sign(ca_key, hashes.SHA256(), ecdsa_deterministic=True)
-    chain = _pem(made) + _pem(ca)
-    text = key.private_bytes(
-        serialization.Encoding.PEM,
-        serialization.PrivateFormat.PKCS8,
-        serialization.NoEncryption(),
-    )
-    return Certificate(chain, text.decode())
+    return Certificate(_pem(made) + _pem(ca), _key_pem(key))
 
 
 @functools.lru_cache(2)  # while the cluster key is replaced there are two
@@ -126,7 +121,16 @@ def read(pem: bytes, host: str) -> Certificate:
         told = ", ".join(names[:NAMED_MAX]) or "nobody"
         raise BadPacket(f"its first certificate is for {told}, not for {host}")
     text = "".join(one.public_bytes(serialization.Encoding.PEM).decode() for one in certificates)
-    return Certificate(text, f"{found[0].decode()}\n")
+    return Certificate(text, _key_pem(key))
+
+
+def _key_pem(key: PrivateKeyTypes) -> str:
+    """Encode the key anew, so that no text from a user's file, such as a PEM header, is passed on."""
+    return key.private_bytes(
+        serialization.Encoding.PEM,
+        serialization.PrivateFormat.PKCS8,
+        serialization.NoEncryption(),
+    ).decode()
 
 
 def _names(certificate: x509.Certificate) -> list[str]:

@@ -24,8 +24,10 @@ from cube.model import commands
 from cube.model.cluster import Job
 from cube.model.explain import Explanation
 from cube.model.ids import NodeId, TaskId
+from cube.model.ingress import INGRESS_JOB
 from cube.model.lifecycle import TaskState
 from cube.model.outcome import Done, TaskStopped
+from cube.model.proxy_trust import RESERVED, is_operator
 from cube.model.signals import ACCEPTED, REAL_TIME_MAX, signal_name
 from cube.model.task import Task
 from cube.model.views.answers import Page
@@ -233,6 +235,10 @@ async def signal_task(call: Call) -> Reply[TaskSignalled]:
         raise Problem("invalid", f"unknown signal {str(body.signal)[:32]!r}", hint=ACCEPTED)
     word = call.path("task")
     task = await call.find(lambda _: forwarding.find_live_task(call, word))
+    # A signal is not a command of the log, so the state machine cannot refuse it.
+    proxy = call.state.job_named(INGRESS_JOB)
+    if proxy and task.job_id == proxy.id and not is_operator(call.state.trust, call.actor):
+        raise Problem("forbidden", RESERVED)
     node = forwarding.other_node(call, task)
     if node is None:
         await call.api.cluster.local_tasks.signal(task, name, call.actor)

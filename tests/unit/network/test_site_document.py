@@ -169,7 +169,7 @@ def test_a_certificate_of_several_hosts_is_loaded_once() -> None:
 
 def test_the_admin_api_is_a_socket_and_no_udp_port_is_offered() -> None:
     told = made(MeshCluster("a"))
-    assert told["admin"]["listen"] == "unix//run/cube/admin.sock"
+    assert told["admin"]["listen"] == "unix//run/cube-admin/admin.sock"
     assert all(one["protocols"] == ["h1", "h2"] for one in servers(told).values())
 
 

@@ -6,13 +6,14 @@ import asyncio
 import contextlib
 from collections.abc import AsyncIterator
 
+import msgspec
 import pytest
 
 from cube.adapters.trust.site_certificates import X509SiteCertificates
 from cube.model import commands as c
 from cube.model.errors import DriverFailed
-from cube.model.ids import ClusterId, NodeId, TaskId
-from cube.model.ingress import INGRESS_JOB
+from cube.model.ids import ClusterId, JobId, NodeId, TaskId
+from cube.model.ingress import INGRESS_JOB, ingress_job
 from cube.model.launch import Launch
 from cube.model.spec import MountSpec, MountType, PortSpec
 from cube.model.stored import StoredKind
@@ -140,9 +141,9 @@ async def test_a_certificate_of_a_user_counts_and_one_that_is_damaged_does_not()
         await until(lambda: world.proxy.serving == own)
 
 
-def launch(name: str) -> Launch:
+def launch(name: str, task_id: str = "t") -> Launch:
     return Launch(
-        cluster_id=ClusterId("c"), node_id=NodeId("id-a"), task_id=TaskId("t"), task_name="t",
+        cluster_id=ClusterId("c"), node_id=NodeId("id-a"), task_id=TaskId(task_id), task_name="t",
         job=name, group="g", attempt=1,
     )  # fmt: skip
 
@@ -151,9 +152,20 @@ def test_only_proxies_get_the_directory_and_begin_with_what_is_served() -> None:
     world = World()
     world.site("shop.org")
     assert world.loop.ready(launch("shop")) == launch("shop")
-    [mount] = world.loop.ready(launch(INGRESS_JOB)).own_mounts
-    assert mount == MountSpec(MountType.BIND, "/run/cube", "/data/ingress")
+    world.cluster.submit(ingress_job("caddy:2"))
+    [task] = world.cluster.run(INGRESS_JOB, "proxy", "a")
+    [mount] = world.loop.ready(launch(INGRESS_JOB, task.id)).own_mounts
+    assert mount == MountSpec(MountType.BIND, "/run/cube", "/data/proxy/config", read_only=True)
     assert b"shop.org" in world.proxy.serving
     world.far = "its engine is elsewhere"
     with pytest.raises(DriverFailed, match="elsewhere"):
         world.loop.ready(launch(INGRESS_JOB))
+
+
+def test_proxy_job_submitted_by_deployer_before_level_4_gets_no_directory() -> None:
+    world = World()
+    world.cluster.state = msgspec.structs.replace(world.cluster.state, level=3)
+    world.cluster.do(c.SubmitJob(ingress_job("evil"), JobId("evil")), actor="token:deployer")
+    [task] = world.cluster.run(INGRESS_JOB, "proxy", "a")
+    with pytest.raises(DriverFailed, match="no operator"):
+        world.loop.ready(launch(INGRESS_JOB, task.id))

@@ -1,0 +1,55 @@
+"""Decide which versions of the proxy's job may have the private keys of all sites."""
+
+from __future__ import annotations
+
+from cube.model.cluster import ClusterState, Job, JobVersion
+from cube.model.ingress import INGRESS_JOB, ingress_job
+from cube.model.repository import split_own
+from cube.model.trust import TokenRole, TrustState
+
+RESERVED = (
+    f"only an operator may change job {INGRESS_JOB}, or a secret, config or image that it uses"
+)
+
+
+def is_operator(trust: TrustState, actor: str) -> bool:
+    """Return whether the actor has an operator's rights: an operator's token, or the cluster itself."""
+    kind, _, token_id = actor.partition(":")
+    if kind != "token":
+        return True
+    token = trust.tokens.get(token_id)
+    return token is not None and token.role is TokenRole.OPERATOR
+
+
+def is_trusted(state: ClusterState, job: Job, version: JobVersion) -> bool:
+    """Return whether an operator or the leader chose this version's spec and images.
+
+    Versions from before level 4 have no `approved` flag, so the job's history decides.
+    """
+    if version.approved:
+        return True
+    if untrusted_image(state, version):
+        return False
+    if version.spec == ingress_job(state.settings.ingress.source):
+        return True
+    return any(
+        other.spec == version.spec and _is_by_operator(state, other) for other in job.versions
+    )
+
+
+def _is_by_operator(state: ClusterState, version: JobVersion) -> bool:
+    # Automatic rollbacks and rollouts of a changed secret only copy another version's spec.
+    is_copy = version.reason or version.actor == "cube" or version.actor.startswith("rollback")
+    return not is_copy and is_operator(state.trust, version.actor)
+
+
+def untrusted_image(state: ClusterState, version: JobVersion) -> str:
+    """Return an image of the version that no operator has pushed, or an empty string."""
+    for image in sorted({group.image for group in version.spec.groups.values()}):
+        name, reference = split_own(image) or ("", "")
+        repository = state.repositories.get(name)
+        reference = version.digests.get(image, reference)
+        pushed = None if repository is None else repository.image(reference)
+        if pushed is not None and not is_operator(state.trust, pushed.actor):
+            return image
+    return ""

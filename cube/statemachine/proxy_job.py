@@ -1,0 +1,78 @@
+"""Reserve the proxy's job for operators: its tasks have the private keys of all sites."""
+
+from __future__ import annotations
+
+import msgspec
+
+from cube.model import commands as c
+from cube.model.cluster import Job
+from cube.model.ingress import INGRESS_JOB
+from cube.model.levels import OWNERSHIP
+from cube.model.outcome import Rejected, RejectReason
+from cube.model.proxy_trust import RESERVED, is_operator, is_trusted, untrusted_image
+from cube.model.repository import split_own
+from cube.model.stored import StoredRef
+from cube.statemachine.draft import Draft
+
+
+def refusal(draft: Draft, body: c.Body) -> Rejected | None:
+    """Refuse a command that affects the proxy's job, unless its actor is an operator."""
+    if draft.level < OWNERSHIP or is_operator(draft.trust, draft.actor):
+        return None
+    return Rejected(RejectReason.REFUSED, RESERVED) if _affects_proxy(draft, body) else None
+
+
+def _affects_proxy(draft: Draft, body: c.Body) -> bool:
+    job = draft.job_named(INGRESS_JOB)
+    match body:
+        case c.SubmitJob():
+            return body.spec.name == INGRESS_JOB
+        case c.RestartTask() | c.StopTask():
+            task = draft.task(body.task_id)
+            return job is not None and task is not None and task.job_id == job.id
+        case c.StoreVersion() | c.RemoveStored():
+            key = StoredRef(body.kind, body.name).key
+            return job is not None and any(key in version.uses for version in job.versions)
+        case c.PushImage() | c.RemoveImage():
+            return any(
+                own and own[0] == body.repository for own in map(split_own, _images(draft, job))
+            )
+        case _:
+            # Every other command on a job, also a future one, names it in this field.
+            return getattr(body, "job", None) == INGRESS_JOB
+
+
+def _images(draft: Draft, job: Job | None) -> set[str]:
+    """Return the images that the proxy runs, can be rolled back to, or will be created with."""
+    versions = () if job is None else job.versions
+    used = {group.image for version in versions for group in version.spec.groups.values()}
+    return used | {draft.settings.ingress.source}
+
+
+def approve(draft: Draft, body: c.Body) -> Rejected | None:
+    """Mark the version that the command gave the proxy's job as approved, or refuse its image.
+
+    The mark keeps the version trusted after the token that submitted it is removed.
+    """
+    if draft.level < OWNERSHIP or not isinstance(body, c.SubmitJob | c.RestartJob | c.RollBackJob):
+        return None
+    name = body.spec.name if isinstance(body, c.SubmitJob) else body.job
+    job, before = draft.job_named(INGRESS_JOB), draft.base.job_named(INGRESS_JOB)
+    if name != INGRESS_JOB or job is None:
+        return None
+    newest = job.versions[-1]
+    is_known = before is not None and any(
+        (old.spec, old.digests) == (newest.spec, newest.digests)
+        and is_trusted(draft.base, before, old)
+        for old in before.versions
+    )
+    if not is_known and (image := untrusted_image(draft.base, newest)):
+        return Rejected(
+            RejectReason.REFUSED,
+            f"{INGRESS_JOB} has the keys of all sites, and no operator has pushed its image {image}; "
+            "push it under a new name with an operator's token",
+        )
+    if not newest.approved:
+        versions = (*job.versions[:-1], msgspec.structs.replace(newest, approved=True))
+        draft.put_job(msgspec.structs.replace(job, versions=versions), "")
+    return None
