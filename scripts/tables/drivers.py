@@ -31,7 +31,8 @@ USERS = (
     "always allowed. `NAME` also allows the groups of that account; any other group needs `NAME:GROUP`."
     " `*` allows every account except root. A job has to write an account as it is written here, by "
     "name or by number. Tasks of one account can read each other's files and secrets, and end each "
-    "other."
+    "other. They can do the same to every container that runs with that uid; many images run as "
+    "`nobody`."
 )
 OWN = (
     "Tasks that name no account run as `[drivers.process] user`. If that is empty, each task has an "
@@ -56,6 +57,6 @@ def reference() -> str:
         lines += ["", f"## [drivers.{driver}] allow", "", "| word | allows |", "|---|---|"]
         lines += [f"| `{word}` | {told[word]} |" for word in words]
     who = ", ".join(f"`{user}`" for user in USERS_DEFAULT)
-    lines += ["", "## [drivers.process] users", "", f"Default: {who}. {USERS}"]
+    lines += ["", "## [drivers.process] users", "", f"Default: {who or 'none'}. {USERS}"]
     lines += ["", "## [drivers.process] accounts", "", f"Default: `{ACCOUNTS_DEFAULT}`. {OWN}"]
     return "\n".join(lines)

@@ -201,7 +201,7 @@ def make_target(directory: Path) -> Target:
     directory.chmod(0o755)
     cluster = TestCluster(
         directory,
-        {"CUBE_DRIVERS_DOCKER_ENABLED": "off"},
+        {"CUBE_DRIVERS_DOCKER_ENABLED": "off", "CUBE_DRIVERS_PROCESS_USERS": "nobody"},
         is_secure=True,
         through=("prlimit", f"--nofile={FILES_MAX}:{FILES_MAX}"),
     )

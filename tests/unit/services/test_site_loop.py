@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 from collections.abc import AsyncIterator
+from unittest.mock import AsyncMock
 
 import msgspec
 import pytest
@@ -169,3 +170,19 @@ def test_proxy_job_submitted_by_deployer_before_level_4_gets_no_directory() -> N
     [task] = world.cluster.run(INGRESS_JOB, "proxy", "a")
     with pytest.raises(DriverFailed, match="no operator"):
         world.loop.ready(launch(INGRESS_JOB, task.id))
+
+
+async def test_proxy_of_earlier_release_is_restarted() -> None:
+    world = World()
+    world.cluster.submit(ingress_job("caddy:2"))
+    [task] = world.cluster.run(INGRESS_JOB, "proxy", "a")
+    world.cluster.report(task.id, "running", health="healthy")
+    world.proxy.outdated = True
+    world.loop.on_caught_up()
+    propose = AsyncMock()
+    replacing = asyncio.create_task(world.loop.replace_outdated(propose))
+    try:
+        await until(lambda: propose.called)
+    finally:
+        replacing.cancel()
+    propose.assert_called_once_with(c.RestartTask(task.id), actor="node")
