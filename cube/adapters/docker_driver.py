@@ -36,7 +36,7 @@ from cube.adapters.docker_engine.usage import Usages
 from cube.adapters.process.host import boot_id
 from cube.adapters.task_files import TaskFiles
 from cube.model import allowed
-from cube.model.errors import DriverFailed
+from cube.model.errors import DriverFailed, Unavailable
 from cube.model.ids import ClusterId, NodeId, TaskId
 from cube.model.images import ImagePulled, ImageSeen
 from cube.model.launch import (
@@ -81,9 +81,11 @@ class DockerDriver:
         files: TaskFiles | None = None,
         registry: OwnRegistry = OwnRegistry(),  # noqa: B008 - frozen
         on_answer: Callable[[str, float], None] = lambda _operation, _seconds: None,
+        identities: mesh.Identities | None = None,
     ) -> None:
         """`files`: where secrets and configs are put. `on_answer`: see Engine."""
         self._on_answer = on_answer
+        self._identities = identities
         self._settings, self._registry = settings, registry
         self._files = files or TaskFiles(node_id, self.name)
         self._clock = clock
@@ -189,6 +191,8 @@ class DockerDriver:
             seen, inspected = containers.recover(client, self._marks, one)
             if inspected is not None and seen.state is RunState.RUNNING:
                 left.extend(left_over(client, inspected, self._engine.commands))
+                if self._identities is not None:  # the last agent may not have done it
+                    mesh.confine(self._identities, inspected)
             return seen
 
         async def look(one: Found) -> Observation:
@@ -261,11 +265,22 @@ class DockerDriver:
         launch = await self._file_mounts.provide(
             self._engine, mesh.with_resolver(launch), image, facts["userns"]
         )
-        config = container_config(launch, self._marks, self._settings, facts["log_driver"])
+        has_address = launch.network is not None and launch.network.address
+        identities = self._identities if has_address else None
+        try:
+            mac = "" if identities is None else identities.mac_address(launch.task_id)
+        except Unavailable as error:
+            raise DriverFailed("network_not_ready", str(error), transient=True) from error
+        config = container_config(launch, self._marks, self._settings, facts["log_driver"], mac)
         config["Image"] = image
-        start = partial(
-            containers.start, marks=self._marks, launch=launch, config=config, is_first=is_first
-        )
+
+        def start(client: Client) -> Observation:
+            seen = containers.start(client, self._marks, launch, config, is_first=is_first)
+            if identities is not None:
+                inspected = containers.find(client, self._marks, launch.task_id, launch.attempt)
+                mesh.confine(identities, inspected)
+            return seen
+
         return await self._ends.judge(await self._engine.call(start))
 
     async def _mend(self, launch: Launch, code: str) -> bool:

@@ -9,6 +9,7 @@ import socket
 from cube.adapters import port_users
 from cube.adapters.host_ports import port_free
 from cube.adapters.linux_network.questions import NAMES_PORT
+from cube.model.network import RANGES
 from cube.model.spec import Protocol
 
 Port = tuple[Protocol, int]
@@ -45,6 +46,8 @@ class HeldPorts:
 
     def _take(self, port: Port) -> bool:
         kind = socket.SOCK_STREAM if port[0] is Protocol.TCP else socket.SOCK_DGRAM
+        if port[1] == self._names_port and port_users.is_used_outside(port[1], port[0], RANGES):
+            return False  # the rule would take every address, not only those that are held below
         held: list[socket.socket] = []
         for address in dict.fromkeys(self._at) if port[1] == self._names_port else [EVERYWHERE]:
             # Without SO_REUSEADDR, or somebody else who has it could bind and listen beside us.

@@ -16,7 +16,8 @@ PORT = 53
 RESOLV_CONF = Path("/etc/resolv.conf")
 ANSWERING_MAX = 512  # questions under way, each a task and perhaps a socket
 ANSWERING_EACH_MAX = 64  # of one asker: a task in a loop leaves room for the others
-CONNECTIONS_MAX = 64
+CONNECTIONS_MAX = 128
+CONNECTIONS_EACH_MAX = 8  # from one address
 ANSWER_S = 2.0  # an upstream has this long; who asks tries again after two
 IDLE_S = 10.0  # a TCP connection without a question
 LENGTH_BYTES = 2  # in front of each packet over TCP (RFC 1035, 4.2.2)
@@ -35,7 +36,7 @@ class AsyncNameServer:
         self._answer: Answer | None = None
         self._answering: dict[asyncio.Task[None], str] = {}
         self._count: dict[str, int] = {}
-        self._connections = 0
+        self._connections: list[str] = []  # the address of each
         self._upstreams: tuple[float, tuple[str, ...]] = (-1.0, ())
         self.dropped = 0
 
@@ -100,11 +101,13 @@ class AsyncNameServer:
 
     async def _serve(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         assert self._answer is not None
-        self._connections += 1
+        host = str((writer.get_extra_info("peername") or ("",))[0])
+        is_full = len(self._connections) >= CONNECTIONS_MAX
+        if is_full or self._connections.count(host) >= CONNECTIONS_EACH_MAX:
+            writer.close()
+            return
+        self._connections.append(host)
         try:
-            if self._connections > CONNECTIONS_MAX:
-                return
-            host = str(writer.get_extra_info("peername")[0])
             while True:
                 async with asyncio.timeout(IDLE_S):
                     packet = await _read(reader)
@@ -117,7 +120,7 @@ class AsyncNameServer:
         except (OSError, EOFError):  # TimeoutError is an OSError
             return
         finally:
-            self._connections -= 1
+            self._connections.remove(host)
             writer.close()
 
     # Questions of ours

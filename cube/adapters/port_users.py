@@ -20,7 +20,7 @@ _ENDED = "06"  # TIME_WAIT: a connection that nobody has any more
 def user_of(host: str, port: int, protocol: Protocol) -> str:
     """`nginx (pid 812)`, `task shop.web.0 (pid 90)`, `a program of www-data` where this process may not see
     more; empty: nobody, or nobody of this host."""
-    owners = dict(_sockets(host, port, protocol))
+    owners = {inode: uid for inode, uid, _ in _sockets(host, port, protocol)}
     if not owners:
         return ""
     pid = _pid_of({f"socket:[{inode}]" for inode in owners})
@@ -34,8 +34,17 @@ def user_of(host: str, port: int, protocol: Protocol) -> str:
     return f"a program of user {uid}"
 
 
-def _sockets(host: str, port: int, protocol: Protocol) -> Iterator[tuple[str, int]]:
-    """Inode and user of each socket that keeps others from this port."""
+def is_used_outside(port: int, protocol: Protocol, networks: tuple[str, ...]) -> bool:
+    """Return whether a socket has this port at an IPv4 address outside of these networks."""
+    ours = [ipaddress.IPv4Network(network) for network in networks]
+    used = [at for _, _, at in _sockets("0.0.0.0", port, protocol) if at.version == 4]
+    return any(all(at not in network for network in ours) for at in used)
+
+
+def _sockets(
+    host: str, port: int, protocol: Protocol
+) -> Iterator[tuple[str, int, ipaddress.IPv4Address | ipaddress.IPv6Address]]:
+    """Yield the inode, user and address of each socket that keeps others from this port."""
     try:
         wanted = ipaddress.ip_address(host)
     except ValueError:
@@ -48,7 +57,7 @@ def _sockets(host: str, port: int, protocol: Protocol) -> Iterator[tuple[str, in
                 continue
             at = _address(address)
             if at.is_unspecified or wanted.is_unspecified or at == wanted:
-                yield fields[9], int(fields[7])
+                yield fields[9], int(fields[7]), at
 
 
 def _address(text: str) -> ipaddress.IPv4Address | ipaddress.IPv6Address:

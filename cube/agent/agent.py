@@ -192,7 +192,7 @@ class Agent:
         return await asyncio.to_thread(
             make_drivers, base.config, cluster_id, base.node_id, base.clock, self._task_files_max,
             own_registry(base.feed, self._registry.address, self._images.sharing),
-            self._measuring.measures.engine_answered,
+            self._measuring.measures.engine_answered, self._networking.identities,
         )  # fmt: skip
 
     def _beside(self, node: Node, outside: RealOutside) -> Loops:

@@ -7,6 +7,7 @@ from collections.abc import Callable, Mapping
 from pathlib import Path
 
 from cube.adapters.docker_engine.settings import DockerSettings, OwnRegistry
+from cube.adapters.linux_network.identity import TaskIdentities
 from cube.adapters.process.driver import ProcessDriver
 from cube.adapters.process.settings import ProcessSettings
 from cube.agent.confined import why_no_processes
@@ -30,6 +31,7 @@ def make_drivers(
     files_max: int = 0,
     registry: OwnRegistry = OwnRegistry(),  # noqa: B008 - frozen
     on_answer: Callable[[str, float], None] = lambda _operation, _seconds: None,
+    identities: TaskIdentities | None = None,
 ) -> dict[str, Driver]:
     """By name. `auto` for docker: there, and healthy whenever an engine answers. `auto` for process:
     there with --insecure. Else it takes no tasks, and is there only for those that it has: an agent of an
@@ -49,7 +51,13 @@ def make_drivers(
             log_files=config.logs.files,
         )
         drivers["docker"] = DockerDriver(
-            cluster_id, node_id, settings, clock, registry=registry, on_answer=on_answer
+            cluster_id,
+            node_id,
+            settings,
+            clock,
+            registry=registry,
+            on_answer=on_answer,
+            identities=identities,
         )
     tasks = Path(config.node.data_dir) / TASKS_DIRECTORY
     is_on = runs_processes(config)

@@ -12,7 +12,8 @@ import msgspec
 from cube.adapters.held_ports import HeldPorts
 from cube.adapters.linux_network import ranges
 from cube.adapters.linux_network.names import Names
-from cube.adapters.linux_network.network import MADE, LinuxNetwork
+from cube.adapters.linux_network.network import MADE, PROBE_ID, LinuxNetwork
+from cube.adapters.linux_network.probe import LinuxProbe
 from cube.adapters.name_server import AsyncNameServer
 from cube.agent.base import Base
 from cube.agent.node import Loops, Node
@@ -22,12 +23,15 @@ from cube.model.addresses import is_loopback
 from cube.model.cluster import port_key
 from cube.model.errors import Unavailable
 from cube.model.network import PORTS_TAKEN_MAX, Mesh, MeshKind, NetworkSettings
+from cube.ports.network import Network
 from cube.services.launch_networks import LaunchNetworks
 from cube.services.network_loop import NetworkLoop
+from cube.services.path_probes import PathProbes
 from cube.services.resolver import Resolver
 
 ENGINE_SOCKET = "unix:///var/run/docker.sock"  # where an engine listens that was told nothing
 LOOKS_MORE, LOOK_AGAIN_S = 2, 1.0  # a program that did not answer in time may do so now
+TIMEOUTS_MAX = 5  # of 20 s each, before the node starts without the network
 
 _log = logging.getLogger(__name__)
 
@@ -54,6 +58,11 @@ class NodeNetworking:
             base.node_id, self._network, base.feed, self.held, base.facts_changed.set
         )
         self._resolver = Resolver(self._loop, self._names, base.state, wanted.dns)
+        self.identities = self._network.identities
+        probe = LinuxProbe(wanted.interface, lambda: self.identities.mac_address(PROBE_ID))
+        self._probes = PathProbes(
+            probe, lambda: self._loop.real, base.state, base.facts_changed.set
+        )
         self._sites = NodeSites(base, self._far_engine)
         self.launches = LaunchNetworks(
             base.node_id,
@@ -77,6 +86,7 @@ class NodeNetworking:
             self.mesh,
             ports_taken=tuple(key for key, _ in users),
             port_users=tuple(user for _, user in users),
+            path=self._probes.report,
         )
 
     async def look(self) -> None:
@@ -95,12 +105,12 @@ class NodeNetworking:
         against = why_none(self._config, os.environ, self._has_made)
         if against is not None:
             return against
-        mesh = await self._network.look()
+        mesh = await inspect_host(self._network)
         for _ in range(LOOKS_MORE if self._has_made() else 0):
             if mesh.has_addresses:
                 break
             await asyncio.sleep(LOOK_AGAIN_S)
-            mesh = await self._network.look()
+            mesh = await inspect_host(self._network)
         return mesh
 
     def _has_made(self) -> bool:
@@ -151,8 +161,27 @@ class NodeNetworking:
         await self._loop.run(node.member_states)
 
     def loops(self, node: Node) -> Loops:
-        own = {"network_begins": self._begin(), "names": self._resolver.run()}
+        own = {
+            "network_begins": self._begin(),
+            "names": self._resolver.run(),
+            "path_probes": self._probes.run(),
+        }
         return {**own, **self._sites.loops(node)}
+
+
+async def inspect_host(network: Network) -> Mesh:
+    """Return what the host can do, and try again if it is too slow to tell.
+
+    Tasks that were placed meanwhile would stay outside the cluster's network.
+    """
+    reason = ""
+    for _ in range(TIMEOUTS_MAX):
+        try:
+            return await network.look()
+        except Unavailable as error:
+            _log.warning("mesh_unknown cause=%s", error)
+            reason = str(error)
+    return Mesh(MeshKind.ENGINE, reason=reason)
 
 
 def engine_of(config: Config, env: Mapping[str, str]) -> str:

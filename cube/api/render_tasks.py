@@ -12,15 +12,23 @@ from cube.api.slots import Unplaced
 from cube.model.cluster import ClusterState, Node
 from cube.model.explain import Explanation
 from cube.model.ids import TaskId
+from cube.model.ingress import is_private_port
 from cube.model.lifecycle import Desired, Health, TaskState
 from cube.model.memory import kills_told
 from cube.model.network import task_address
 from cube.model.spec import GroupSpec
-from cube.model.task import HistoryEntry, Task
+from cube.model.task import HistoryEntry, Task, TaskPort
 from cube.model.views.tasks import HistoryView, TaskPortView, TaskView
 from cube.model.wording import reworded
 
 UNPLACED_REASON = "unplaced"
+
+
+def _bound_address(task: Task, group: GroupSpec | None, port: TaskPort) -> str | None:
+    """Return the loopback address of a host port that other hosts cannot reach."""
+    if task.number and group is not None and is_private_port(group, port.name):
+        return "127.0.0.1"
+    return port.address or None
 
 
 def task_view(task: Task, node: Node | None, group: GroupSpec | None, range_: str = "") -> TaskView:
@@ -47,7 +55,7 @@ def task_view(task: Task, node: Node | None, group: GroupSpec | None, range_: st
         ip=task_ip(task, node, range_),
         ports={
             port.name: TaskPortView(
-                port.host, port.target, port.protocol.value, port.address or None
+                port.host, port.target, port.protocol.value, _bound_address(task, group, port)
             )
             for port in task.ports
         },

@@ -94,3 +94,14 @@ def ingress_job(image: str) -> JobSpec:
     return JobSpec(
         name=INGRESS_JOB, type=JobType.SYSTEM, groups={INGRESS_GROUP: group}, priority=80
     )
+
+
+def is_private_port(group: GroupSpec, name: str) -> bool:
+    """Return whether the host port that Cube picks for this port is meant for health checks only.
+
+    Clients of a site or a published port must not find a second way in, around HTTPS or a firewall rule.
+    """
+    port = group.ports.get(name)
+    if port is None or port.host or port.address:
+        return False
+    return bool(port.publish or (group.ingress and name == site_port(group)))

@@ -34,7 +34,10 @@ OWNERSHIP = 4
 SINCE: dict[str, int] = {
     "ApplyPlan.seen_index": 2,
     "JobVersion.approved": 4,
+    "Firewall": 4,
+    "Mesh.path": 4,
     "MountSpec.copy_to": 3,
+    "PathReport": 4,
     "RelocateVolume": 3,
     "RevokeTokens": 4,
     "StoredVersion.origin": 3,

@@ -1,8 +1,8 @@
 """Addresses of the network between tasks, as arithmetic on the cluster's range. Design: docs/network.md.
 
 A range is a /14, such as 10.212.0.0/14. Its first half has a /24 for each node's number: `.1` is the node's
-gateway, `.2` to `.254` are its tasks'. Its third quarter has an address for each service, that is for each
-group of each job. The last quarter stays free.
+gateway, `.2` to `.254` are its tasks', and `.0` is its path probe's. Its third quarter has an address
+for each service, that is for each group of each job. The last quarter stays free.
 """
 
 from __future__ import annotations
@@ -23,6 +23,7 @@ GATEWAY_NUMBER = 1
 DOMAIN = "cube"  # of names between tasks: db.shop.cube
 ALIASES_MAX = 16  # per group
 NETWORKS_MAX = 16  # per group
+UNREACHABLE_MAX = 8  # nodes in one PathReport
 PORTS_TAKEN_MAX = 64  # told by a node
 
 
@@ -43,6 +44,28 @@ class Transport(enum.StrEnum):
     PLAIN = "plain"
 
 
+class Firewall(enum.StrEnum):
+    """A firewall of a host that can drop packets although Cube's rules accept them."""
+
+    NONE = "none"
+    FIREWALLD = "firewalld"
+    NFTABLES = "nftables"
+    DOCKER_USER = "docker_user"
+
+
+class PathReport(msgspec.Struct, frozen=True):
+    """The failures that a node's probe of the path between tasks has found.
+
+    `unreachable` has at most UNREACHABLE_MAX node numbers. `firewall` and `interface`, the prefix of the
+    node's interface names, are set only while something fails.
+    """
+
+    resolver_fails: bool = False
+    unreachable: tuple[int, ...] = ()
+    firewall: Firewall = Firewall.NONE
+    interface: str = ""
+
+
 class Mesh(msgspec.Struct, frozen=True):
     """A node's part in the network between tasks, as it says itself. `public_key`: base64, of WireGuard.
     `ports_taken`: port_key of ports that lead to tasks elsewhere, and not here, because another program of
@@ -55,6 +78,7 @@ class Mesh(msgspec.Struct, frozen=True):
     reason: str = ""  # why there is none, or why it is slow
     ports_taken: tuple[int, ...] = ()
     port_users: tuple[str, ...] = ()
+    path: PathReport | None = None  # None: the node neither sends nor answers probes
 
     def user_of(self, key: int) -> str:
         """` (nginx)`: the program that has this one of `ports_taken`; empty: its name is not known."""
@@ -83,6 +107,10 @@ def node_network(range_: str, node_number: int) -> str:
 
 def gateway(range_: str, node_number: int) -> str:
     return task_address(range_, node_number, GATEWAY_NUMBER)
+
+
+def probe_address(range_: str, node_number: int) -> str:
+    return task_address(range_, node_number, 0)
 
 
 def task_address(range_: str, node_number: int, task_number: int) -> str:

@@ -12,6 +12,10 @@ from cube.model.treeread import join
 from cube.model.units import listed
 from cube.model.volumes import shared_by
 
+# Those under which services that programs call are common; nearly any word is a domain by now.
+_TOP_LEVEL_DOMAINS = frozenset(
+    {"ai", "app", "cloud", "co", "com", "dev", "edu", "gov", "info", "io", "me", "net", "org", "sh"}
+)
 _GROUP: tuple[tuple[str, Callable[[GroupSpec], bool], str], ...] = (
     (
         "on_partition",
@@ -30,7 +34,7 @@ _GROUP: tuple[tuple[str, Callable[[GroupSpec], bool], str], ...] = (
 
 def warnings(spec: JobSpec) -> list[str]:
     """`path: sentence` for each key that is valid and not honoured. Defaults never warn."""
-    found = [*_apart(spec), *_on_one_node(spec)]
+    found = [*_hidden_domains(spec), *_apart(spec), *_on_one_node(spec)]
     for name, group in spec.groups.items():
         base = f"groups.{name}"
         found += [f"{base}.{path}: {why}" for path, asked, why in _GROUP if asked(group)]
@@ -50,6 +54,16 @@ def warnings(spec: JobSpec) -> list[str]:
                         "group's own address"
                     )
     return found
+
+
+def _hidden_domains(spec: JobSpec) -> list[str]:
+    """Warn of a job whose service names are also likely names on the internet."""
+    if spec.name not in _TOP_LEVEL_DOMAINS or not spec.groups:
+        return []
+    return [
+        f"name: {spec.name} is a top-level domain, so for tasks in this job's networks "
+        f"{min(spec.groups)}.{spec.name} leads to this job, not to the internet"
+    ]
 
 
 def _apart(spec: JobSpec) -> list[str]:

@@ -11,8 +11,9 @@ import msgspec
 from cube.model.addresses import join_address
 from cube.model.cluster import ClusterState, Job, Node, in_mesh, port_key
 from cube.model.ids import NodeId
+from cube.model.ingress import is_private_port
 from cube.model.lifecycle import NodeStatus
-from cube.model.spec import PortSpec, Protocol
+from cube.model.spec import GroupSpec, PortSpec, Protocol
 from cube.model.task import Task
 
 # What listens on these ports speaks no HTTP: a browser is no help there.
@@ -55,7 +56,7 @@ def external_addresses(state: ClusterState, job: Job, asked: NodeId) -> tuple[Ex
                     ExternalAddress(name, port_name, there, is_everywhere=True, missing=missing)
                 )
             else:
-                found += _where_tasks_run(state, ready, own, name, port_name, port)
+                found += _where_tasks_run(state, ready, own, name, port_name, group)
     return tuple(found)
 
 
@@ -76,8 +77,14 @@ def _everywhere(
 
 
 def _where_tasks_run(
-    state: ClusterState, ready: list[Node], tasks: list[Task], group: str, name: str, port: PortSpec
+    state: ClusterState,
+    ready: list[Node],
+    tasks: list[Task],
+    group: str,
+    name: str,
+    spec: GroupSpec,
 ) -> list[ExternalAddress]:
+    port = spec.ports[name]
     hosts = {node.facts.advertise for node in ready}
     found: dict[str, ExternalAddress] = {}
     for task in sorted(tasks, key=lambda task: task.slot):
@@ -85,6 +92,8 @@ def _where_tasks_run(
         for one in task.ports:
             # Where nodes have no network between them, one task of each host has the published port.
             if one.name != name or (port.publish and one.host != port.publish):
+                continue
+            if task.number and is_private_port(spec, name):
                 continue
             there = url(one.address or task.address, one.host, port)
             is_only_host = hosts == {task.address}

@@ -18,7 +18,7 @@ import msgspec
 from cube.model.cluster import ClusterState, Job, port_key
 from cube.model.deployment import DeploymentStatus
 from cube.model.ids import NodeId
-from cube.model.ingress import INGRESS_JOB
+from cube.model.ingress import INGRESS_JOB, is_private_port
 from cube.model.lifecycle import Desired
 from cube.model.network import service_address
 from cube.model.spec import GroupSpec, JobSpec, Protocol
@@ -173,7 +173,7 @@ class _Making:
             if task.number:
                 self._askers[address] = client
             if place.is_mine:
-                self._add_local(task, address, networks)
+                self._add_local(task, address, networks, group)
             if task.ended:
                 continue
             if task.desired is not Desired.RUN:
@@ -196,15 +196,23 @@ class _Making:
         self._services.append(self._filled(service, group, chosen(backends)))
         self._publish(group, backends, is_leaving=name not in self._job.spec.groups)
 
-    def _add_local(self, task: Task, address: str, networks: tuple[str, ...]) -> None:
+    def _add_local(
+        self, task: Task, address: str, networks: tuple[str, ...], group: GroupSpec
+    ) -> None:
         if not task.number:
             open_ = [(port.protocol, port.host) for port in task.ports if not port.address]
             self._process_ports.extend(open_)
             return
-        self._local_tasks.append(TaskAddress(address, networks))
+        self._local_tasks.append(TaskAddress(address, networks, task.id))
         for port in task.ports:
-            found = self._loopback_ports if port.address else self._host_ports
-            found.append(HostPort(port.protocol, port.host, Endpoint(address, port.target)))
+            found = HostPort(port.protocol, port.host, Endpoint(address, port.target))
+            if port.address:
+                # Tasks have no IPv6, so a port at ::1 is served at the IPv4 address of localhost.
+                at = "127.0.0.1" if ":" in port.address else port.address
+                self._loopback_ports.append(msgspec.structs.replace(found, address=at))
+            else:
+                is_private = is_private_port(group, port.name)
+                self._host_ports.append(msgspec.structs.replace(found, is_private=is_private))
 
     def _address(self, group: str) -> str:
         number = self._job.addresses.get(group, 0)

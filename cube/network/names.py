@@ -6,8 +6,8 @@
     _http._tcp.db…           where a port of that name is
     2.1.212.10.in-addr.arpa  0.db.shop.cube
 
-Who asks is told by the address that a question comes from. A task that shares no network with a service
-finds no such name. Everything else is for others to answer, but for names that end in `cube`.
+Who asks is told by the address that a question comes from. For a task that shares no network with a
+service, the service does not exist. Other names go upstream, unless they end in `cube`.
 """
 
 from __future__ import annotations
@@ -102,7 +102,10 @@ class NameTable:
             return Code.FAILED  # and so it asks again
         if found is None:
             return self._unknown(name) if is_ours else Forward.UPSTREAM
-        if not found.is_there or (client and found.networks.isdisjoint(client.networks)):
+        if client and found.networks.isdisjoint(client.networks):
+            # A job `com` with a group `github` must not hide github.com from other jobs.
+            return Code.NO_SUCH_NAME if is_ours else Forward.UPSTREAM
+        if not found.is_there:
             return Code.NO_SUCH_NAME
         return found.of_kind(question.kind)
 

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import msgspec
 
-from cube.model.ids import JobId, NodeId
+from cube.model.ids import JobId, NodeId, TaskId
 from cube.model.network import Transport
 from cube.model.spec import Protocol
 
@@ -89,11 +89,16 @@ class PublishedPort(msgspec.Struct, frozen=True):
 
 
 class HostPort(msgspec.Struct, frozen=True):
-    """A port of this host that leads to one task on it (`host` in a job file)."""
+    """A port of this host that leads to one task on it (`host` in a job file).
+
+    `address` is set for loopback ports. A private port is open only to programs of this host.
+    """
 
     protocol: Protocol
     port: int
     endpoint: Endpoint
+    address: str = ""
+    is_private: bool = False
 
 
 class TaskAddress(msgspec.Struct, frozen=True):
@@ -101,6 +106,7 @@ class TaskAddress(msgspec.Struct, frozen=True):
 
     address: str
     networks: tuple[str, ...]
+    task_id: TaskId
 
 
 class DnsClient(msgspec.Struct, frozen=True):
@@ -124,7 +130,7 @@ class NodeNetwork(msgspec.Struct, frozen=True, kw_only=True):
     services: tuple[Service, ...] = ()
     published: tuple[PublishedPort, ...] = ()
     host_ports: tuple[HostPort, ...] = ()
-    loopback_ports: tuple[HostPort, ...] = ()  # at 127.0.0.1, for this host's own programs alone
+    loopback_ports: tuple[HostPort, ...] = ()  # for this host's own programs alone
     # Host ports of this node's processes: at the gateway's address, tasks of all nodes may reach them.
     process_ports: tuple[tuple[Protocol, int], ...] = ()
     local_tasks: tuple[TaskAddress, ...] = ()

@@ -8,6 +8,7 @@ from collections.abc import Iterator
 from cube.model.cluster import ClusterState, Job, in_mesh, port_key
 from cube.model.explain import Explanation, ExplanationKind
 from cube.model.lifecycle import NodeStatus
+from cube.model.path_faults import PathFault, path_faults
 from cube.model.spec import DriverName, GroupSpec
 from cube.model.task import Task
 from cube.scheduler.failures import failures_of
@@ -23,10 +24,13 @@ def explain(state: ClusterState, job: Job) -> Iterator[Explanation]:
     tasks = [task for task in known if task.live]
     # A group that only waits for its first start is no trouble: its port answers soon.
     failing = {task.group for task in known if failures_of(task)}
+    faults = path_faults(state)
     for name, group in sorted(job.spec.groups.items()):
         own = [task for task in tasks if task.group == name]
         yield from _ports(state, job, name, group, own, name in failing)
         yield from _strangers(state, job, name, group)
+        yield from _cut_off(job, name, own, faults)
+        yield from _older_than_network(state, job, name, own)
         if len(job.spec.groups) > 1:
             yield from _apart(state, job, name, group, own)
 
@@ -95,6 +99,30 @@ def _apart(
             reason = f" ({node.facts.mesh.reason})" if node.facts.mesh.reason else ""
             told = f"{name} on {node.name} is not reached by name: the node is not in the network{reason}"
             yield _made(job, name, told, f"cube node show {node.name}")
+
+
+def _cut_off(
+    job: Job, name: str, tasks: list[Task], faults: list[PathFault]
+) -> Iterator[Explanation]:
+    nodes = {task.node_id for task in tasks}
+    for fault in faults:
+        if fault.node.id in nodes:
+            yield _made(job, name, fault.summary, fault.remedy)
+
+
+def _older_than_network(
+    state: ClusterState, job: Job, name: str, tasks: list[Task]
+) -> Iterator[Explanation]:
+    for task in tasks:
+        node, group = state.nodes.get(task.node_id), state.group_of(task)
+        if task.number or node is None or group is None or not in_mesh(state.settings, node):
+            continue
+        if group.driver is DriverName.DOCKER and not group.docker.network_mode:
+            summary = (
+                f"{task.name} started before {node.name} had its network, and has no address in it"
+            )
+            yield _made(job, name, summary, f"cube restart {job.name}")
+            return
 
 
 def _made(job: Job, group: str, told: str, *hints: str) -> Explanation:

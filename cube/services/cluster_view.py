@@ -16,6 +16,7 @@ from cube.model.errors import Unavailable
 from cube.model.explain import Explanation, ExplanationKind, Reason
 from cube.model.ids import CommandId, NodeId
 from cube.model.levels import versions
+from cube.model.path_faults import path_warnings
 from cube.model.volumeclaims import lost_volume_warnings
 from cube.network.certificate_words import explain_certificates
 from cube.network.egress import without_egress
@@ -225,7 +226,7 @@ class ClusterView:
         found += self._replicas.of(self._feed.state.nodes)
         found += self._lost_volumes.of(self._feed.state.volumes)
         found += silent_drivers(self._feed.state)
-        found += without_egress(self._feed.state)
+        found += without_egress(self._feed.state) or path_warnings(self._feed.state)
         rotation = self._feed.state.trust.rotation
         if rotation is not None:
             late = behind(self._feed.state.nodes.values(), rotation)

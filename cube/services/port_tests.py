@@ -27,6 +27,8 @@ class PortTests:
         for port in launch.ports:
             try:
                 is_free = self._ports.port_free(port.address, port.host, port.protocol)
+                if port.address == "::1":  # the network between tasks serves it at 127.0.0.1
+                    is_free &= self._ports.port_free("127.0.0.1", port.host, port.protocol)
             except PermissionError as error:
                 if driver != DriverName.PROCESS:
                     continue  # an engine may have it, and says so when it is taken

@@ -76,6 +76,27 @@ async def test_who_floods_is_not_answered_and_others_are(server: AsyncNameServer
     assert await by_udp(server.port, b"mine") == b"mine"
 
 
+async def test_one_address_cannot_take_all_tcp_connections(server: AsyncNameServer) -> None:
+    async def is_served(source: str) -> bool:
+        reader, writer = await asyncio.open_connection(HERE, server.port, local_addr=(source, 0))
+        writers.append(writer)
+        writer.write(b"\0\1q")
+        try:
+            return bool(await reader.read(100))
+        except ConnectionResetError:
+            return False
+
+    writers: list[asyncio.StreamWriter] = []
+    await server.listen(HERE, echo)
+    try:
+        served = [await is_served("127.0.0.2") for _ in range(name_server.CONNECTIONS_MAX)]
+        assert sum(served) == name_server.CONNECTIONS_EACH_MAX
+        assert await is_served("127.0.0.3")
+    finally:
+        for writer in writers:
+            writer.close()
+
+
 async def test_a_bug_in_one_answer_ends_no_other(
     server: AsyncNameServer, caplog: pytest.LogCaptureFixture
 ) -> None:

@@ -110,6 +110,11 @@ class Container:
             said: Any = client.exec_start(made["Id"], detach=detach)
         return "" if detach else said.decode()
 
+    def rules(self) -> str:
+        """Return the nftables rules of the container's own network namespace."""
+        command = ["nsenter", f"--net=/proc/{self._pid}/ns/net", "nft", "list", "ruleset"]
+        return subprocess.run(command, capture_output=True, text=True, check=True).stdout
+
     def keep_asking(self, port: int) -> None:
         """For db, until the container ends."""
         self.run(f"({ASKING.replace('$PORT', str(port))}) >/tmp/asked", detach=True)

@@ -207,6 +207,32 @@ def test_the_network_changes_its_transport_under_an_application(shop: Networked)
             wait_for_answers(shop, askers)
 
 
+def test_status_and_why_name_a_node_that_firewalld_cuts_off(shop: Networked) -> None:
+    """The table rejects what firewalld's default zone rejects, and has its name."""
+    rule = f'iifname "{INTERFACE}*" ct state new reject with icmpx admin-prohibited'
+    chains = "".join(
+        f"chain filter_{hook} {{ type filter hook {hook} priority filter + 10; {rule}; }}; "
+        for hook in ("input", "forward")
+    )
+    assert "cannot" not in shop.cube("status")
+    shop.run(3, "nft", f"table inet firewalld {{ {chains} }}")
+    try:
+        command = f"firewall-cmd --zone=trusted --add-interface={INTERFACE}+"
+        shop.wait_for("status names the command", lambda: command in shop.cube("status"))
+        [warning] = [line for line in shop.cube("status").splitlines() if "cannot" in line]
+        assert f"tasks on {shop.agents[2].name} cannot resolve names" in warning
+        assert command in shop.cube("why", "shop")
+    finally:
+        shop.run(3, "nft", "delete table inet firewalld")
+    shop.wait_for("the warning is gone", lambda: "cannot" not in shop.cube("status"))
+    wait_for_web(shop)
+
+
+def test_every_container_has_a_filter_on_its_interface(shop: Networked) -> None:
+    for container in wait_for_web(shop):
+        assert "hook egress" in container.rules()
+
+
 def test_a_rolling_update_fails_no_request(shop: Networked, tmp_path: Path) -> None:
     """Neither of clients with a connection for each, nor of those that keep theirs."""
     newer = tmp_path / "shop.yaml"

@@ -22,8 +22,9 @@ from typing import Any
 
 import msgspec
 
+from cube.adapters.linux_network.identity import install_filter
 from cube.adapters.linux_network.names import Names
-from cube.model.ids import JobId, NodeId
+from cube.model.ids import JobId, NodeId, TaskId
 from cube.model.network import Mesh, Transport, gateway, node_network, service_address, task_address
 from cube.model.spec import Protocol
 from cube.network.values import (
@@ -201,7 +202,7 @@ class Cluster:
             loopback_ports=self.loopback_ports.get(number, ()),
             process_ports=self.processes.get(number, ()),
             local_tasks=tuple(
-                TaskAddress(address, asker.networks)
+                TaskAddress(address, asker.networks, TaskId(address))
                 for address, (node, asker) in self.tasks.items()
                 if node == number
             ),
@@ -334,9 +335,10 @@ class Lab(Hosts):
         """A task of that node listens on PORT, TCP and UDP; its namespace is `NODEtLAST`."""
         address, names = task_address(RANGE, node, last), self.names(node)
         space, host = self.space(f"{node}t{last}"), self.space(self.where[node])
+        mac = self.nodes[node].do(f"mac {address}")
         for line in (
             f"netns add {space}",
-            f"-n {host} link add link {names.parent} name m{last} type macvlan mode vepa",
+            f"-n {host} link add link {names.parent} name m{last} address {mac} type macvlan mode vepa",
             f"-n {host} link set m{last} netns {space} name eth0",
             f"-n {space} link set lo up",
             f"-n {space} addr add {address}/24 dev eth0",
@@ -347,6 +349,12 @@ class Lab(Hosts):
         self.cluster.tasks[address] = (node, DnsClient(JobId("j"), "j", networks))
         self._listen(f"{node}t{last}", f"{node}t{last}", "", PORT)
         return address
+
+    def confine(self, node: int, last: int) -> None:
+        """Install the interface filter of a task."""
+        install_filter(
+            f"/run/netns/{self.space(f'{node}t{last}')}", task_address(RANGE, node, last)
+        )
 
     @contextlib.contextmanager
     def listening(

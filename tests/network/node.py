@@ -15,6 +15,7 @@ import msgspec
 from cube.adapters.file_disk import FileDisk
 from cube.adapters.linux_network.network import LinuxNetwork
 from cube.model.errors import CubeError
+from cube.model.ids import TaskId
 from cube.network.values import NodeNetwork
 
 
@@ -57,6 +58,8 @@ async def main(directory: str, interface: str, address: str, port: int) -> None:
                     await network.take_down()
                 case "mended":
                     answer = mended
+                case words if words.startswith("mac "):
+                    answer = network.identities.mac_address(TaskId(words.split()[1]))
                 case _:
                     raise AssertionError(order.do)
         except CubeError as error:

@@ -29,7 +29,7 @@ def published(lab: Lab) -> None:
     there = (Endpoint(DB1, PORT), Endpoint(DB2, PORT))
     lab.cluster.published = {(TCP, 8080): there, (UDP, 8080): there, (TCP, 8081): ()}
     lab.cluster.host_ports = {1: (HostPort(TCP, 9000, Endpoint(WEB, PORT)),)}
-    lab.cluster.loopback_ports = {1: (HostPort(TCP, 9001, Endpoint(WEB, PORT)),)}
+    lab.cluster.loopback_ports = {1: (HostPort(TCP, 9001, Endpoint(WEB, PORT), "127.0.0.1"),)}
     lab.cluster.processes = {2: ((TCP, 6000), (UDP, 6000))}
     process = (Endpoint(GATES[2], 6000),)
     lab.cluster.by_port = {4: (PortEndpoints(TCP, 80, process), PortEndpoints(UDP, 80, process))}

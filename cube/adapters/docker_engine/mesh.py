@@ -8,13 +8,15 @@ adds no rules for such a network, and publishes no ports of it: that is the host
 from __future__ import annotations
 
 import logging
+from typing import Protocol
 
 import docker.errors
 import msgspec
 from docker.types import IPAMConfig, IPAMPool
 
 from cube.adapters.docker_engine.engine import Client
-from cube.adapters.docker_engine.marks import LABEL_CLUSTER, LABEL_NETWORK
+from cube.adapters.docker_engine.marks import LABEL_CLUSTER, LABEL_NETWORK, Raw
+from cube.model.ids import TaskId
 from cube.model.launch import Launch, LaunchFile, LaunchNetwork, LaunchValue
 from cube.model.stored import StoredKind, StoredRef
 
@@ -70,6 +72,25 @@ def with_resolver(launch: Launch) -> Launch:
     return msgspec.structs.replace(launch, files=(*launch.files, file))
 
 
-def endpoint(network: LaunchNetwork) -> dict[str, object]:
-    """Of the create request: the task's own address."""
-    return {network.parent: {"IPAMConfig": {"IPv4Address": network.address}}}
+class Identities(Protocol):
+    """Binds containers to their addresses (adapters.linux_network.identity). Methods may block."""
+
+    def mac_address(self, task_id: TaskId) -> str: ...
+
+    def confine(self, container_id: str, pid: int, address: str) -> None: ...
+
+
+def endpoint(network: LaunchNetwork, mac_address: str) -> dict[str, object]:
+    """Return the task's addresses for the create request. Engines before 25 ignore this MacAddress."""
+    addresses = {"IPAMConfig": {"IPv4Address": network.address}, "MacAddress": mac_address}
+    return {network.parent: addresses}
+
+
+def confine(identities: Identities, inspected: Raw | None) -> None:
+    """Filter the interface of a container that runs with an address of the cluster's network."""
+    if inspected is None or not inspected["State"]["Running"]:
+        return
+    networks = inspected["NetworkSettings"]["Networks"] or {}
+    own = networks.get(inspected["HostConfig"]["NetworkMode"]) or {}
+    if address := (own.get("IPAMConfig") or {}).get("IPv4Address"):
+        identities.confine(inspected["Id"], inspected["State"]["Pid"], address)

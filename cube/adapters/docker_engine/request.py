@@ -43,7 +43,7 @@ def check_paths(*paths: str) -> None:
 
 
 def container_config(
-    launch: Launch, marks: Marks, settings: DockerSettings, log_driver: str
+    launch: Launch, marks: Marks, settings: DockerSettings, log_driver: str, mac_address: str = ""
 ) -> dict[str, object]:
     """The body of POST /containers/create. What the launch leaves empty is the image's. `log_driver`:
     the engine's default one."""
@@ -65,7 +65,8 @@ def container_config(
         "StopSignal": launch.stop_signal,
         "Healthcheck": {} if options.healthcheck else {"Test": ["NONE"]},
         "Hostname": options.hostname,
-        "NetworkingConfig": _networking(launch),
+        "NetworkingConfig": _networking(launch, mac_address),
+        "MacAddress": mac_address,
         "Domainname": options.domainname,
         "Tty": options.tty,
         "OpenStdin": options.stdin_open,
@@ -74,12 +75,12 @@ def container_config(
     return fixed | {key: value for key, value in asked.items() if value}
 
 
-def _networking(launch: Launch) -> dict[str, object]:
+def _networking(launch: Launch, mac_address: str) -> dict[str, object]:
     """The first of its networks: before API 1.44 the engine takes one (networks.join adds the others)."""
     if launch.network is None:
         return {}
     if launch.network.address:
-        return {"EndpointsConfig": mesh.endpoint(launch.network)}
+        return {"EndpointsConfig": mesh.endpoint(launch.network, mac_address)}
     aliases = {"Aliases": list(launch.network.names)}
     endpoints = {name: aliases for name in network_names(launch)[:1]}
     return {"EndpointsConfig": endpoints} if endpoints else {}

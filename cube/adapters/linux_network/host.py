@@ -12,6 +12,7 @@ from pathlib import Path
 from cube.adapters.linux_network.names import ACCEPTED, Names
 from cube.adapters.linux_network.tools import attempt, find
 from cube.model.errors import Unavailable
+from cube.model.network import Firewall
 from cube.network.values import Endpoint, NodeNetwork
 
 IPV4 = Path("/proc/sys/net/ipv4")
@@ -55,10 +56,45 @@ def accept(names: Names) -> None:
     """The host's own firewall lets through what our rules have marked, whatever its policy is. A host
     without iptables has none of Docker's or ufw's."""
     for program, chain in _chains():
-        if attempt(program, "-w", "5", "-C", chain, *_accepting(names)).returncode:
-            done = attempt(program, "-w", "5", "-I", chain, *_accepting(names))
+        listed = attempt(program, "-w", "5", "-S", chain).stdout
+        position, is_misplaced = accept_position(listed, names.gateway)
+        if is_misplaced:
+            attempt(program, "-w", "5", "-D", chain, *_accepting(names))
+        if position:
+            done = attempt(program, "-w", "5", "-I", chain, str(position), *_accepting(names))
             if done.returncode and program == "iptables":
                 raise Unavailable(f"iptables rejected a rule: {done.stderr.strip()[:200]}")
+
+
+def accept_position(listed: str, comment: str) -> tuple[int, bool]:
+    """Return where to insert our rule (0: nowhere), and whether to delete the present one first.
+
+    `listed` is the output of `iptables -S CHAIN`. The rule belongs right after the jump to DOCKER-USER,
+    where administrators restrict published ports. A Docker that starts later puts that jump first.
+    """
+    rules = [line.replace('"', "") for line in listed.splitlines() if line.startswith("-A ")]
+    ours = [n for n, rule in enumerate(rules, 1) if f" --comment {comment} " in rule]
+    jump = max((n for n, rule in enumerate(rules, 1) if rule.endswith(" DOCKER-USER")), default=0)
+    if not ours:
+        return jump + 1, False
+    return (jump, True) if ours[0] < jump else (0, False)
+
+
+def suspected_firewall() -> Firewall:
+    """Return the firewall of this host that may drop packets which Cube's rules accept."""
+    listed = json.loads(attempt("nft", "-json", "list", "chains").stdout or "{}")
+    chains = [one["chain"] for one in listed.get("nftables", ()) if "chain" in one]
+    if any(chain["table"] == "firewalld" for chain in chains):
+        return Firewall.FIREWALLD
+    for chain in chains:
+        is_iptables = chain["name"] in ("INPUT", "FORWARD")
+        is_on_path = chain.get("hook") in ("input", "forward") and chain["family"] != "ip6"
+        if is_on_path and chain.get("policy") == "drop" and not is_iptables:
+            return Firewall.NFTABLES
+    user_rules = (
+        attempt("iptables", "-w", "5", "-S", "DOCKER-USER").stdout if find("iptables") else ""
+    )
+    return Firewall.DOCKER_USER if re.search("-j (DROP|REJECT)", user_rules) else Firewall.NONE
 
 
 def accept_no_more(names: Names) -> None:

@@ -92,6 +92,21 @@ def connect(wanted: NodeNetwork, names: Names, seen: Seen) -> str:
     return _text(lines)
 
 
+def pin_neighbours(names: Names, macs: Mapping[str, str], before: Mapping[str, str] | None) -> str:
+    """Return the commands that make the host ignore ARP for these addresses.
+
+    `before` is the previous `macs`, or None if the entries in the kernel are unknown. An entry stays
+    until its address is used again, because the rules drop the packets of an address without a task.
+    """
+    return _text(
+        [
+            f"neigh replace {address} lladdr {hardware} dev {names.gateway} nud permanent"
+            for address, hardware in macs.items()
+            if before is None or before.get(address) != hardware
+        ]
+    )
+
+
 def forwarding(wanted: NodeNetwork, names: Names) -> str:
     """For `bridge -batch`: behind which address each peer's end of a tunnel is."""
     lines = []

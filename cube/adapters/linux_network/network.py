@@ -15,11 +15,13 @@ from collections.abc import Callable
 import msgspec
 
 from cube.adapters.linux_network import host, links, rules, seen, tunnel, wg
+from cube.adapters.linux_network.identity import TaskIdentities
 from cube.adapters.linux_network.names import Names
-from cube.adapters.linux_network.tools import OWN, PACKAGES, attempt, find, run
+from cube.adapters.linux_network.tools import OWN, PACKAGES, TimedOut, attempt, find, run
 from cube.adapters.linux_network.watch import Watch
 from cube.model.errors import Unavailable
-from cube.model.network import RANGES, Mesh, MeshKind, Transport, gateway
+from cube.model.ids import TaskId
+from cube.model.network import RANGES, Mesh, MeshKind, Transport, gateway, probe_address
 from cube.network.values import Endpoint, NodeNetwork, Peer
 from cube.ports.disk import Disk
 
@@ -28,6 +30,7 @@ log = logging.getLogger(__name__)
 KEY = "wireguard.key"  # this node's private key: it is in no other place
 MADE = "network.json"
 OWNER_LENGTH_MAX = 200  # the kernel keeps 255 bytes
+PROBE_ID = TaskId("probe")  # the path probe has a MAC address like a task
 NEEDED = ("ip", "bridge", "nft")
 
 
@@ -37,6 +40,8 @@ class Made(msgspec.Struct, frozen=True):
     interface: str = ""
     number: int = 0
     endpoints: dict[str, str] = {}  # that WireGuard was told, by public key
+    # Tasks that an older release started, with the engine's MAC address. None: that release wrote this.
+    unbound: tuple[TaskId, ...] | None = None
 
 
 class LinuxNetwork:
@@ -48,6 +53,8 @@ class LinuxNetwork:
         self, disk: Disk, *, interface: str, port: int, address: str, owner: str, mtu: int = 0
     ) -> None:
         self._disk = disk
+        self.identities = TaskIdentities(disk)
+        self._macs: dict[str, str] = {}  # by address, as last applied
         self._owner = owner[:OWNER_LENGTH_MAX]
         self._interface = interface
         self._port = port
@@ -102,11 +109,19 @@ class LinuxNetwork:
             empty = NodeNetwork(range=RANGES[0], number=1, transport=Transport.WIREGUARD, mtu=0)
             names = Names(self._interface, 1)
             at = gateway(empty.range, 1)
-            run("nft", "--check", "-f", "-", text=rules.table(empty, names, self._port, at).whole())
+            run(
+                "nft",
+                "--check",
+                "-f",
+                "-",
+                text=rules.table(empty, names, self._port, at, {}).whole(),
+            )
             kind, reason = tunnel.kind()
             key = self._key() if kind is not MeshKind.NONE else ""
             public = run("wg", "pubkey", text=key).strip() if key else ""
             mtu = self._mtu or host.mtu(run("ip", "-json", "address", "show"), self._address)
+        except TimedOut:
+            raise
         except Unavailable as error:
             return Mesh(kind=MeshKind.ENGINE, reason=str(error))
         # Without WireGuard its tasks still have addresses: one host, or plain transport, needs no more.
@@ -137,8 +152,13 @@ class LinuxNetwork:
                 made = Made()
             if not made.number:
                 self._remove_forgotten(names)
-                made = Made(names.interface, names.number)
+                made = Made(names.interface, names.number, unbound=())
                 self._disk.replace(MADE, msgspec.json.encode(made))
+            if made.unbound is None:
+                older = tuple(task.task_id for task in wanted.local_tasks)
+                made = msgspec.structs.replace(made, unbound=older)
+                self._disk.replace(MADE, msgspec.json.encode(made))
+            macs = self._mac_addresses(wanted, made.unbound or ())
             self._names = names
             found = msgspec.structs.replace(wanted, peers=tuple(map(_found, wanted.peers)))
             own = host.ip_of(wanted.address)
@@ -148,14 +168,23 @@ class LinuxNetwork:
                 self._make(found, names, is_whole)
             near = _within_reach(found, self._has_tunnel)
             # Rules before what they are for is up: nothing is open meanwhile.
-            self._load(rules.table(near, names, self._port, at), is_whole)
+            self._load(rules.table(near, names, self._port, at, macs), is_whole)
             if is_moved:
                 self._connect(near, names, made)
+            if pins := links.pin_neighbours(names, macs, None if is_moved else self._macs):
+                run("ip", "-batch", "-", text=pins)
+            self._macs = macs
             if is_whole:
                 host.accept(names)
             if all(peer.address != links.NOWHERE for peer in found.peers):
                 self._applied = wanted
             return host.endpoints(before) - host.endpoints(wanted) if before is not None else set()
+
+    def _mac_addresses(self, wanted: NodeNetwork, unbound: tuple[TaskId, ...]) -> dict[str, str]:
+        ids = {task.address: task.task_id for task in wanted.local_tasks}
+        ids[probe_address(wanted.range, wanted.number)] = PROBE_ID
+        mac_address = self.identities.mac_address
+        return {address: mac_address(id_) for address, id_ in ids.items() if id_ not in unbound}
 
     def _load(self, table: rules.Table, is_whole: bool) -> None:
         before, self._table = self._table, table
@@ -191,11 +220,14 @@ class LinuxNetwork:
             written = {} if self._is_new else made.endpoints
             text = wg.configuration(wanted, self._key(), self._port, written)
             tunnel.configure(names.tunnel, text)
-            made = Made(names.interface, names.number, wg.endpoints(wanted))
+            made = msgspec.structs.replace(made, endpoints=wg.endpoints(wanted))
             self._disk.replace(MADE, msgspec.json.encode(made))
         run("ip", "-batch", "-", text=links.connect(wanted, names, _seen(names)))
         run("bridge", "-batch", "-", text=links.forwarding(wanted, names))
         host.set_up(names)
+        # Before Linux 5.14 the lowest address of a subnet, which the probe has, is a broadcast address.
+        lowest = probe_address(wanted.range, wanted.number)
+        attempt("ip", "route", "del", "broadcast", lowest, "table", "local")
 
     def _take_down(self) -> None:
         with self._busy:

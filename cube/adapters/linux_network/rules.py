@@ -2,13 +2,21 @@
 
 from __future__ import annotations
 
+from collections.abc import Mapping
 from dataclasses import dataclass
 
-from cube.adapters.linux_network.links import INBOUND_PORT, remote
-from cube.adapters.linux_network.names import ACCEPTED, NODE_MASK, Names
+from cube.adapters.linux_network.links import INBOUND_PORT, NOWHERE, remote
+from cube.adapters.linux_network.names import ACCEPTED, MARKS, NODE_MASK, Names
 from cube.adapters.linux_network.questions import NAMES_PORT, elsewhere
 from cube.adapters.linux_network.sets import Filled, filled, ipv4
-from cube.model.network import Transport, gateway, node_network, services_network, tasks_network
+from cube.model.network import (
+    Transport,
+    gateway,
+    node_network,
+    probe_address,
+    services_network,
+    tasks_network,
+)
 from cube.network.values import SLOTS_FEW, SLOTS_MANY, NodeNetwork
 
 
@@ -40,25 +48,29 @@ class Table:
         return "".join(f"{line}\n" for line in changes)
 
 
-def table(wanted: NodeNetwork, names: Names, port: int, processes_at: str) -> Table:
+def table(
+    wanted: NodeNetwork, names: Names, port: int, processes_at: str, macs: Mapping[str, str]
+) -> Table:
     """`port`: UDP, where this node's tunnel listens. `processes_at`: the address of this host where its
-    processes are asked: some listen at no other."""
+    processes are asked: some listen at no other. `macs`: MAC addresses, by local address."""
     near = f"{names.gateway}, {names.tunnel}"  # whence tasks and hosts of the cluster come
     siblings = [names.sibling(peer.number) for peer in wanted.peers if not peer.address]
     inside = ", ".join([near, *[f"{one.gateway}, {one.tunnel}" for one in siblings]])
     ours = ", ".join([inside, names.inbound, *[one.inbound for one in siblings]])
     tunnels = ", ".join(one.tunnel for one in (names, *siblings))
     chains = (
-        _came_from(wanted, names),
+        _entry(wanted, names, ours),
+        _forged_tunnels(wanted, names, port),
+        _came_from(names),
         _to(wanted, names.inbound, processes_at),
         _names(wanted, names),
         _to_node(wanted, names, inside),
         _input(wanted, names, port, ours, tunnels),
         _forward(wanted, names, ours),
-        _to_here(wanted.range, inside, names),
+        _to_here(wanted, inside, names),
         _postrouting(wanted, names, ours),
     )
-    sets = tuple(filled(wanted, names, processes_at))
+    sets = tuple(filled(wanted, names, processes_at, macs))
     return Table(names.gateway, sets, "".join(chains), elsewhere(wanted, names))
 
 
@@ -67,17 +79,60 @@ def drop(name: str) -> str:
     return "".join(f"table {kind} {name}\ndelete table {kind} {name}\n" for kind in ("inet", "ip"))
 
 
-def _came_from(wanted: NodeNetwork, names: Names) -> str:
-    """Nobody reaches the host's loopback, which route_localnet opens, nor sends in others' names. What
-    came in from outside for a task elsewhere is remembered in the connection, so that answers find back:
-    those of processes too, but not what the kernel itself says to the client, such as a reset."""
-    net, tasks = node_network(wanted.range, wanted.number), tasks_network(wanted.range)
+def _entry(wanted: NodeNetwork, names: Names, ours: str) -> str:
+    """Return the checks of addresses that every later rule, here and on other nodes, relies on.
+
+    They run before NAT, so traffic to published ports and replies from the internet are not yet addressed
+    to the cluster's range. Marks are cleared because macvlan keeps those that a container has set.
+    """
+    own = f"{names.gateway}, {names.tunnel}, {names.inbound}"
+    return f"""
+  chain entry {{ type filter hook prerouting priority raw - 5;
+    iifname != {{ lo, {ours} }} ip daddr {wanted.range} drop
+    iifname != {{ lo, {ours} }} ip saddr {wanted.range} drop
+    iifname {{ {own} }} meta mark set 0
+    iifname {{ {own} }} ip daddr 127.0.0.0/8 drop
+    iifname {names.tunnel} ip saddr != {tasks_network(wanted.range)} drop
+    iifname {names.gateway} ip saddr != @unbound ether saddr . ip saddr != @bound drop
+  }}
+"""
+
+
+def _forged_tunnels(wanted: NodeNetwork, names: Names, port: int) -> str:
+    """Return the rules that let only the kernel send to the VXLAN ports of other nodes.
+
+    VXLAN is trusted by source address, which containers (through NAT) and local accounts share with the
+    kernel. An outer packet inherits the mark of its inner packet, and an account cannot set marks.
+    """
+    matches = [f"ip daddr @gateways udp dport {INBOUND_PORT}"]
+    if wanted.transport is Transport.PLAIN:
+        ports = ", ".join(map(str, sorted({port, *(peer.port for peer in wanted.peers)})))
+        matches.append(f"ip daddr != {wanted.range} udp dport {{ {ports} }}")
+    drops = "\n    ".join(f"{match} drop" for match in matches)
+    return f"""
+  chain tunnel_ports {{
+    {drops}
+  }}
+  chain forwarded_to_tunnel {{ type filter hook forward priority filter - 10;
+    jump tunnel_ports
+  }}
+  chain sent_to_tunnel {{ type filter hook output priority filter - 10;
+    meta mark & {MARKS:#x} != {MARKS:#x} jump tunnel_ports
+  }}
+  chain into_tunnel {{ type filter hook postrouting priority srcnat + 10;
+    oifname {{ {names.tunnel}, {names.inbound} }} meta mark set {ACCEPTED:#x}
+  }}
+"""
+
+
+def _came_from(names: Names) -> str:
+    """Return the rules that route replies to outside clients back through the node that they came by.
+
+    This includes replies of processes, but not those of the kernel itself, such as a reset.
+    """
     ours = f"ct mark & {NODE_MASK:#x} == {names.marks:#x}"
     return f"""
   chain came_from {{ type filter hook prerouting priority mangle;
-    iifname {{ {names.gateway}, {names.tunnel}, {names.inbound} }} ip daddr 127.0.0.0/8 drop
-    iifname {names.gateway} ip saddr != {net} drop
-    iifname {names.tunnel} ip saddr != {tasks} drop
     iifname {names.inbound} ct state new ct mark set ether saddr map @node_by_mac
     iifname != {names.inbound} {ours} meta mark set ct mark
   }}
@@ -111,7 +166,8 @@ def _to(wanted: NodeNetwork, inbound: str, processes_at: str) -> str:
     jump to_task
   }}
   chain output {{ type nat hook output priority -105;
-    ip daddr 127.0.0.0/8 dnat ip to meta l4proto . th dport map @loopback
+    ip daddr 127.0.0.0/8 dnat ip to ip daddr . meta l4proto . th dport map @loopback
+    {local} map @private_ports
     jump to_task
   }}
   chain to_task {{
@@ -162,10 +218,11 @@ def _input(wanted: NodeNetwork, names: Names, port: int, ours: str, tunnels: str
     strangers = ""
     if wanted.transport is Transport.PLAIN:
         known = ", ".join(peer.address for peer in ipv4(remote(wanted)))
-        strangers = f"udp dport {port} ip saddr != {{ {known} }} drop" if known else ""
+        strangers = f"udp dport {port} ip saddr != {{ {known or NOWHERE} }} drop"
     return f"""
   chain input {{ type filter hook input priority filter - 5;
     udp dport {INBOUND_PORT} iifname != {{ {tunnels} }} drop
+    udp dport {INBOUND_PORT} ip saddr != @gateways drop
     {strangers}
     udp dport {port} {accept}
     ip daddr {gate} iifname != {{ lo, {ours} }} drop
@@ -200,7 +257,7 @@ def _forward(wanted: NodeNetwork, names: Names, ours: str) -> str:
     ip daddr @served drop
     ip daddr {services} goto refuse
     ip daddr {wanted.range} oifname != {{ {ours} }} goto refuse
-    oifname {names.gateway} ct state new goto to_here
+    oifname {names.gateway} ct state new,invalid,untracked goto to_here
   }}
   chain from_host {{ type filter hook output priority filter - 5;
     ip daddr @gone goto refuse
@@ -210,15 +267,16 @@ def _forward(wanted: NodeNetwork, names: Names, ours: str) -> str:
 """
 
 
-def _to_here(range_: str, inside: str, names: Names) -> str:
+def _to_here(wanted: NodeNetwork, inside: str, names: Names) -> str:
     """Who may begin to talk to a task of this node: everybody by a port that is open to the world. A task
     that this node has not heard of yet is not refused: it tries again, and is known by then."""
     return f"""
   chain to_here {{
     iifname {names.inbound} accept
-    ct original ip daddr != {range_} accept
+    ct original ip daddr != {wanted.range} accept
     iifname != {{ {inside} }} drop
     ip saddr @gateways accept
+    ip daddr {probe_address(wanted.range, wanted.number)} ip saddr & 0.0.0.255 == 0.0.0.0 accept
     meta mark set ip saddr map @class
     meta mark {ACCEPTED:#x} drop
     ip daddr . meta mark @allow meta mark set {ACCEPTED:#x} accept

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import dataclass
 
 from cube.adapters.linux_network.links import remote
@@ -43,16 +43,28 @@ class Filled:
             yield f"add element {table} {self.name} {{ {', '.join(added)} }}"
 
 
-def filled(wanted: NodeNetwork, names: Names, processes_at: str) -> Iterator[Filled]:
+def filled(
+    wanted: NodeNetwork, names: Names, processes_at: str, macs: Mapping[str, str]
+) -> Iterator[Filled]:
     """All of them, always in the same order."""
     yield from _balanced("vips", "ip daddr", "ip daddr", _vips(wanted))
     port, at = "ip daddr . meta l4proto . th dport", "ip daddr . th dport"
     yield from _balanced("vip_ports", port, at, _vip_ports(wanted, processes_at))
     port = "meta l4proto . th dport"
     yield from _balanced("published", port, at, _published(wanted, processes_at))
-    for name, ports in (("host_ports", wanted.host_ports), ("loopback", wanted.loopback_ports)):
+    for name, is_private in (("host_ports", False), ("private_ports", True)):
+        ports = [one for one in wanted.host_ports if one.is_private is is_private]
         host = [f"{one.protocol} . {one.port} : {_at(one.endpoint)}" for one in ports]
-        yield Filled("map", name, f"typeof {port} : ip daddr . th dport", host)
+        yield Filled("map", name, f"typeof {port} : {at}", host)
+    loopback = [
+        f"{one.address} . {one.protocol} . {one.port} : {_at(one.endpoint)}"
+        for one in wanted.loopback_ports
+    ]
+    yield Filled("map", "loopback", f"typeof ip daddr . {port} : {at}", loopback)
+    bound = [f"{hardware} . {address}" for address, hardware in macs.items()]
+    yield Filled("set", "bound", "type ether_addr . ipv4_addr", bound)
+    unbound = [task.address for task in wanted.local_tasks if task.address not in macs]
+    yield Filled("set", "unbound", "type ipv4_addr", unbound)
     for name, has_tasks in (("open", True), ("closed", False)):
         of = [one for one in wanted.published if bool(one.endpoints) is has_tasks]
         taken = [f"{one.protocol} . {one.port}" for one in of]

@@ -19,6 +19,7 @@ PACKAGES = {
     "iptables": "iptables",
     "ip6tables": "iptables",
     "conntrack": "conntrack",
+    "nsenter": "util-linux",
 }
 TIMEOUT_S = 20  # a table with 10,000 endpoints takes 1 s; a busy host is allowed to be slow
 ERROR_LENGTH_MAX = 300  # of what a program complains about, its beginning says enough
@@ -30,6 +31,10 @@ OWN: deque[int] = deque(maxlen=256)
 PATH = os.pathsep.join(
     (os.environ.get("PATH", os.defpath), "/usr/local/sbin", "/usr/sbin", "/sbin")
 )
+
+
+class TimedOut(Unavailable):
+    """A program did not finish in time, which says nothing about what the host can do."""
 
 
 def find(program: str) -> str | None:
@@ -71,5 +76,5 @@ def attempt(*argv: str, text: str = "") -> subprocess.CompletedProcess[str]:
             out, err = process.communicate(text, TIMEOUT_S)
         except subprocess.TimeoutExpired as error:
             process.kill()
-            raise Unavailable(f"{argv[0]} has not ended after {TIMEOUT_S} s") from error
+            raise TimedOut(f"{argv[0]} has not ended after {TIMEOUT_S} s") from error
     return subprocess.CompletedProcess(argv, process.returncode, out, err)

@@ -16,10 +16,10 @@ from cube.api.render_tasks import task_ip
 from cube.model.addresses import join_address
 from cube.model.cluster import ClusterState, Job, in_mesh
 from cube.model.ids import NodeId
-from cube.model.ingress import site_name, site_port
+from cube.model.ingress import is_private_port, site_name, site_port
 from cube.model.network import service_address
 from cube.model.spec import GroupSpec
-from cube.model.task import Task
+from cube.model.task import Task, TaskPort
 from cube.model.views.answers import Page
 from cube.model.views.services import AnswerView, EndpointView, ServiceView, SiteView
 from cube.network.certificate_words import site_view
@@ -95,7 +95,7 @@ class _Services:
                     name=f"{job.name}.{group}.{port}",
                     port=port,
                     protocol=port_spec.protocol.value,
-                    endpoints=self._at_port(serving, port),
+                    endpoints=self._at_port(serving, port, is_private_port(spec, port)),
                     target=port_spec.service_number,
                     published=port_spec.publish,
                     sites=site_views(self._state, spec, now_ms) if port == site_port(spec) else (),
@@ -122,13 +122,19 @@ class _Services:
             if (address := task_ip(task, nodes.get(task.node_id), range_))
         )
 
-    def _at_port(self, tasks: list[Task], name: str) -> tuple[EndpointView, ...]:
+    def _at_port(self, tasks: list[Task], name: str, is_private: bool) -> tuple[EndpointView, ...]:
+        def address(task: Task, port: TaskPort) -> str:
+            node, range_ = self._state.nodes.get(task.node_id), self._state.settings.network.range
+            if is_private and (own := task_ip(task, node, range_)):
+                return join_address(own, port.target)
+            return join_address(port.address or task.address, port.host)
+
         return tuple(
             EndpointView(
                 task.id,
                 task.name,
                 self._state.name_of_node(task.node_id),
-                join_address(port.address or task.address, port.host),
+                address(task, port),
             )
             for task in tasks
             for port in task.ports

@@ -11,6 +11,7 @@ from collections.abc import Mapping
 from pathlib import Path
 from typing import Any
 
+from cube.adapters.linux_network.tools import attempt
 from cube.adapters.process.settings import CGROUP_PARENT, CGROUP_ROOT
 from cube.adapters.task_files import ROOTS
 from cube.agent.beating import is_ready
@@ -41,6 +42,7 @@ from cube.cli.tokenfile import read_token
 from cube.config import Config
 from cube.model.addresses import is_loopback, join_address
 from cube.model.errors import Unavailable
+from cube.model.path_faults import firewalld_command
 from cube.model.units import plural
 
 READY_S = 60.0  # an agent takes a second, joining some more; a cluster that is away takes any time
@@ -88,7 +90,19 @@ def install(
     has_changed = write(CONFIG, text, 0o644) | write(UNIT, unit(settings), 0o644)
     ready = _start(before, has_changed=has_changed)
     _forget_token()  # it is a member now, and needs none
+    _warn_of_firewalld(config)
     _tell(config, ready, has_changed=has_changed or not before.is_active)
+
+
+def _warn_of_firewalld(config: Config) -> None:
+    """Print the command that firewalld needs, if it runs and does not trust Cube's interfaces yet."""
+    interface = config.network.interface
+    with contextlib.suppress(Unavailable):  # it is not installed
+        is_running = attempt("firewall-cmd", "--state").returncode == 0
+        query = ("--zone=trusted", f"--query-interface={interface}+")
+        if is_running and attempt("firewall-cmd", *query).returncode:
+            note("warning: firewalld blocks the network between tasks on this host")
+            note(f"  try: {firewalld_command(interface)}")
 
 
 def _read(path: str) -> str:

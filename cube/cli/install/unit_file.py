@@ -23,18 +23,19 @@ ProtectKernelLogs=yes
 LockPersonality=yes
 RestrictRealtime=yes
 RestrictSUIDSGID=yes
-RestrictNamespaces=yes
+RestrictNamespaces=net
 RestrictAddressFamilies=AF_INET AF_INET6 AF_UNIX AF_NETLINK
 SystemCallArchitectures=native
 SystemCallFilter=~@clock @cpu-emulation @module @mount @obsolete @raw-io @reboot @swap
 SystemCallErrorNumber=EPERM
 """
 # NET_ADMIN and NET_RAW: ip, nft, iptables, WireGuard. SYS_PTRACE: which program has a port. SYS_RESOURCE:
-# more open files, and last in line when memory runs out. The others: files and processes of tasks.
+# more open files, and last in line when memory runs out. SYS_ADMIN: network namespaces, for the path
+# probe and the filters of containers. The others: files and processes of tasks.
 _AS_ROOT = (
     "CapabilityBoundingSet=CAP_NET_ADMIN CAP_NET_RAW CAP_NET_BIND_SERVICE CAP_CHOWN CAP_FOWNER "
     "CAP_DAC_OVERRIDE CAP_DAC_READ_SEARCH CAP_SETUID CAP_SETGID CAP_KILL CAP_SYS_PTRACE "
-    "CAP_SYS_RESOURCE\n"
+    "CAP_SYS_RESOURCE CAP_SYS_ADMIN\n"
 )
 
 

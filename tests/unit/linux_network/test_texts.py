@@ -14,7 +14,7 @@ from cube.adapters.linux_network.links import Seen
 from cube.adapters.linux_network.names import ACCEPTED, Names
 from cube.adapters.linux_network.seen import seen
 from cube.adapters.linux_network.watch import removes
-from cube.model.ids import JobId, NodeId
+from cube.model.ids import JobId, NodeId, TaskId
 from cube.model.network import NODE_NUMBER_MAX, Transport
 from cube.network.values import DnsClient, Endpoint, NodeNetwork, Peer, Service, TaskAddress
 
@@ -122,7 +122,7 @@ def test_an_endpoint_is_written_only_when_the_node_says_another() -> None:
 
 
 def table(wanted: NodeNetwork) -> rules.Table:
-    return rules.table(wanted, NAMES, 7703, "10.212.1.1")
+    return rules.table(wanted, NAMES, 7703, "10.212.1.1", {})
 
 
 def test_a_change_of_tasks_is_told_as_elements() -> None:
@@ -142,7 +142,7 @@ def test_a_change_of_tasks_is_told_as_elements() -> None:
 def test_who_may_send_to_a_task_is_told_by_common_networks() -> None:
     wanted = msgspec.structs.replace(
         plan(),
-        local_tasks=(TaskAddress("10.212.1.2", ("shop",)),),
+        local_tasks=(TaskAddress("10.212.1.2", ("shop",), TaskId("t")),),
         clients={
             "10.212.1.2": DnsClient(JobId("j"), "db", ("shop",)),
             "10.212.2.2": DnsClient(JobId("k"), "web", ("blog",)),

@@ -93,13 +93,15 @@ def test_names_of_other_jobs(names: Names) -> None:
         assert names.ask(names.blog, name) == [names.vip("shop", "db")], name
 
 
-def test_who_shares_no_network_finds_no_such_name(names: Names) -> None:
-    for name in ("db.shop", "db.shop.cube", "tasks.db.shop", "0.db.shop.cube", "_sql._tcp.db.shop"):
-        assert names.ask(names.spy, name) == "NXDOMAIN", name
-        assert names.ask(names.spy, name, "AAAA") == "NXDOMAIN", name
+def test_service_does_not_exist_for_tasks_without_a_common_network(names: Names) -> None:
+    """Such a name may be one of the internet: `shop` is a top-level domain."""
+    for kind in ("A", "AAAA"):
+        for name in ("db.shop", "tasks.db.shop", "9.db.shop", "_sql._tcp.db.shop"):
+            assert names.ask(names.spy, name, kind) == "upstream", name
+            assert names.ask(names.spy, f"{name}.cube", kind) == "NXDOMAIN", name
     reverse = ".".join(reversed(names.db[0].split("."))) + ".in-addr.arpa"
     assert names.ask(names.spy, reverse, "PTR") == "NXDOMAIN"
-    assert names.ask(names.web, "db.blog") == "NXDOMAIN"  # blog.web is in shop, blog.db is not
+    assert names.ask(names.web, "db.blog") == "upstream"  # blog.web is in shop, blog.db is not
 
 
 def test_a_process_of_a_host_has_full_names_alone(names: Names) -> None:

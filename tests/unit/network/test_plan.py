@@ -282,7 +282,7 @@ def test_host_ports_lead_to_this_nodes_containers() -> None:
     one, _ = cluster.run("shop", "db", "n1", "n2")
     plan = cluster.plan("n1")
     assert plan.host_ports == (HostPort(TCP, 15432, Endpoint(address(one, 1), 5432)),)
-    assert plan.local_tasks == (TaskAddress(address(one, 1), ("a", "b")),)
+    assert plan.local_tasks == (TaskAddress(address(one, 1), ("a", "b"), one.id),)
     assert {asker.networks for asker in plan.clients.values()} == {("a", "b")}
     assert len(plan.clients) == 2
 
@@ -301,7 +301,9 @@ def test_a_port_for_this_host_alone_is_no_port_for_others() -> None:
     cluster.state = msgspec.structs.replace(cluster.state, tasks=tasks)
     plan = cluster.plan("n1")
     assert plan.host_ports == ()
-    assert plan.loopback_ports == (HostPort(TCP, 15432, Endpoint(address(one, 1), 5432)),)
+    assert plan.loopback_ports == (
+        HostPort(TCP, 15432, Endpoint(address(one, 1), 5432), "127.0.0.1"),
+    )
     assert plan.services[0].by_port == ()
     assert plan.services[0].endpoints == (Endpoint(address(one, 1)),)
     assert cluster.plan("n2").process_ports == ()

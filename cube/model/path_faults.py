@@ -1,0 +1,103 @@
+"""Turn the nodes' reports on the path between tasks into faults, each with a cause and a remedy."""
+
+from __future__ import annotations
+
+from collections import Counter
+
+import msgspec
+
+from cube.model.cluster import ClusterState, Node, in_mesh
+from cube.model.lifecycle import NodeStatus
+from cube.model.network import Firewall, PathReport
+from cube.model.units import listed
+
+NAMED_MAX = 3  # nodes in one sentence
+WARNINGS_MAX = 3
+
+
+class PathFault(msgspec.Struct, frozen=True):
+    """A node whose tasks are cut off. `remedy` begins with where to act."""
+
+    node: Node
+    summary: str
+    remedy: str
+
+
+def answers_probes(state: ClusterState, node: Node) -> bool:
+    """Return whether a missing reply from this node says something about the path to it."""
+    is_up = node.status is NodeStatus.READY and not node.restarting_until_ms
+    return is_up and node.facts.mesh.path is not None and in_mesh(state.settings, node)
+
+
+def path_faults(state: ClusterState) -> list[PathFault]:
+    """Return the nodes that are most likely at fault, the likeliest first.
+
+    Both ends report a broken path. It is attributed to the end whose own resolver fails, else to the end
+    with a suspicious firewall, else to the end with more broken paths.
+    """
+    nodes = {node.number: node for node in state.nodes.values() if answers_probes(state, node)}
+    reports = {number: node.facts.mesh.path or PathReport() for number, node in nodes.items()}
+    broken = {
+        frozenset((number, other))
+        for number, report in reports.items()
+        for other in report.unreachable
+        if other in nodes
+    }
+    counts = Counter(number for path in broken for number in path)
+
+    def rank(number: int) -> tuple[bool, bool, int, int]:
+        report = reports[number]
+        return report.resolver_fails, report.firewall is not Firewall.NONE, counts[number], number
+
+    suspects = {*counts, *(number for number, one in reports.items() if one.resolver_fails)}
+    faults = []
+    for number in sorted(suspects, key=rank, reverse=True):
+        own = {path for path in broken if number in path}
+        broken -= own
+        peers = sorted(nodes[other].name for path in own for other in path - {number})
+        if peers or reports[number].resolver_fails:
+            faults.append(_fault(nodes[number], reports[number], peers))
+    return faults
+
+
+def path_warnings(state: ClusterState) -> list[str]:
+    """Return the lines for `cube status` and the dashboard."""
+    return [f"{fault.summary}; {fault.remedy}" for fault in path_faults(state)[:WARNINGS_MAX]]
+
+
+def firewalld_command(interface: str) -> str:
+    """Return the command that lets firewalld pass the traffic of interfaces with this prefix."""
+    return (
+        f"firewall-cmd --zone=trusted --add-interface={interface}+ "
+        "&& firewall-cmd --runtime-to-permanent"
+    )
+
+
+def _fault(node: Node, report: PathReport, peers: list[str]) -> PathFault:
+    symptoms = ["resolve names"] if report.resolver_fails else []
+    symptoms += [f"reach tasks on {listed(peers, NAMED_MAX)}"] if peers else []
+    port = f"{node.facts.mesh.port}/udp"
+    match report.firewall:
+        case Firewall.FIREWALLD:
+            cause = "firewalld probably blocks them"
+            remedy = f"firewall-cmd --add-port={port} && {firewalld_command(report.interface)}"
+        case Firewall.NFTABLES:
+            cause = "an nftables chain with policy drop probably blocks them"
+            accept = f'"{report.interface}*" accept'
+            remedy = (
+                f"add `iifname {accept}` to its input and forward chains, `oifname {accept}` to its "
+                f"forward chain, and open {port} (nft list ruleset)"
+            )
+        case Firewall.DOCKER_USER if not report.resolver_fails:
+            cause = "a rule in DOCKER-USER probably blocks them"
+            remedy = (
+                f"iptables -I DOCKER-USER -i {report.interface}+ -o {report.interface}+ -j RETURN"
+            )
+        case _ if report.resolver_fails:
+            cause = "a firewall on that host probably blocks them"
+            remedy = "nft list ruleset"
+        case _:
+            cause = "a firewall between the hosts probably blocks the tunnel"
+            remedy = f"open {port} in both directions, for example with ufw allow {port}"
+    summary = f"tasks on {node.name} cannot {' or '.join(symptoms)}: {cause}"
+    return PathFault(node, summary, f"on {node.name}: {remedy}")

@@ -1,0 +1,82 @@
+"""Test the path between tasks periodically, so that a firewall cannot cut a node off unnoticed."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import logging
+from collections.abc import Callable
+
+from cube.model.cluster import ClusterState
+from cube.model.errors import Unavailable
+from cube.model.network import UNREACHABLE_MAX, Firewall, PathReport
+from cube.model.path_faults import answers_probes
+from cube.network.probing import broken_paths, count_misses, next_targets
+from cube.network.values import NodeNetwork
+from cube.ports.network import PathProbe
+
+ROUND_S = 4.0
+
+_log = logging.getLogger(__name__)
+
+
+class PathProbes:
+    """`report` is the current result, or None while this node cannot probe."""
+
+    def __init__(
+        self,
+        probe: PathProbe,
+        network: Callable[[], NodeNetwork | None],
+        state: Callable[[], ClusterState],
+        on_change: Callable[[], None],
+    ) -> None:
+        self._probe = probe
+        self._network = network
+        self._state = state
+        self._on_change = on_change
+        self._misses: dict[int, int] = {}
+        self._turn = 0
+        self._error = ""
+        self.report: PathReport | None = None
+
+    async def run(self) -> None:
+        try:
+            while True:
+                asked = await self._send()
+                await asyncio.sleep(ROUND_S)
+                report = None if asked is None else await self._evaluate(*asked)
+                if report != self.report:
+                    self.report = report
+                    self._on_change()
+        finally:
+            self._probe.close()
+
+    async def _send(self) -> tuple[int, set[int]] | None:
+        """Start a round. Return this node's number, which stands for its resolver, and all targets."""
+        network, state = self._network(), self._state()
+        if network is None:
+            self._probe.close()
+            return None
+        nodes = [state.nodes.get(peer.node_id) for peer in network.peers]
+        peers = [node.number for node in nodes if node is not None and answers_probes(state, node)]
+        self._turn += 1
+        targets = {network.number, *next_targets(peers, self._misses, self._turn)}
+        try:
+            await self._probe.send(network, targets)
+        except Unavailable as error:
+            if str(error) != self._error:
+                _log.warning("path_not_probed cause=%s", error)
+            self._error = str(error)
+            return None
+        return network.number, targets
+
+    async def _evaluate(self, own: int, asked: set[int]) -> PathReport:
+        self._misses = count_misses(self._misses, asked, self._probe.answered())
+        broken = broken_paths(self._misses)
+        if not broken:
+            return PathReport()
+        firewall = Firewall.NONE
+        with contextlib.suppress(Unavailable):
+            firewall = await self._probe.suspected_firewall()
+        peers = tuple(number for number in broken if number != own)[:UNREACHABLE_MAX]
+        return PathReport(own in broken, peers, firewall, self._probe.interface)

@@ -1,0 +1,220 @@
+"""The LAN, other containers, tasks and local accounts try every way into the cluster's range."""
+
+from __future__ import annotations
+
+import contextlib
+import socket
+import struct
+from collections.abc import Iterator
+
+import pytest
+
+from cube.adapters.linux_network.links import INBOUND_PORT
+from cube.adapters.linux_network.names import ACCEPTED, mac
+from cube.model.network import Transport, gateway, service_address, task_address
+from cube.model.spec import Protocol
+from cube.network.values import Endpoint, HostPort
+from tests.faults.networks import inside
+from tests.network.conftest import why_not
+from tests.network.lab import PORT, RANGE, SILENCE_S, TUNNEL_PORT, Lab, until
+
+pytestmark = pytest.mark.root
+
+WEB, DB1, DB2, BLOG = (task_address(RANGE, *one) for one in ((1, 2), (1, 3), (2, 2), (1, 4)))
+GATE1, GATE2 = gateway(RANGE, 1), gateway(RANGE, 2)
+CLIENT = "10.99.0.250"
+TASK_TARGETS = (DB1, DB2, service_address(RANGE, 1), service_address(RANGE, 2))
+PROCESS_PORT = 6000
+
+
+@pytest.fixture(scope="module", params=list(Transport))
+def lab(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Lab]:
+    """Yield two hosts without a firewall of their own. 1t4 shares no network with the other tasks."""
+    if reason := why_not():
+        pytest.skip(reason)
+    made = Lab(tmp_path_factory.mktemp("nodes"), {1: 1, 2: 2}, request.param)
+    try:
+        made.apply()
+        for node, last, network in ((1, 2, "shop"), (1, 3, "shop"), (2, 2, "shop"), (1, 4, "blog")):
+            made.task(node, last, network)
+        made.cluster.services = {1: (Endpoint(DB1),), 2: (Endpoint(DB2),)}
+        made.cluster.published = {(kind, 8080): (Endpoint(DB2, PORT),) for kind in Protocol}
+        made.cluster.processes = {n: tuple((k, PROCESS_PORT) for k in Protocol) for n in (1, 2)}
+        made.apply()
+        for host in (1, 2):
+            made.run(host, "iptables", "-P", "INPUT", "ACCEPT")
+            made.run(host, "iptables", "-P", "FORWARD", "ACCEPT")
+            for name in ("all", "eth0"):
+                made.run(host, "sysctl", "-qw", f"net.ipv4.conf.{name}.rp_filter=0")
+        made.run("clients", "ip", "route", "add", RANGE, "via", made.address(1))
+        _add_bridge_container(made)
+        yield made
+    finally:
+        made.close()
+
+
+def _add_bridge_container(lab: Lab) -> None:
+    """Add the namespace `bridge` behind host 1, with NAT as on an engine's default network."""
+    lab.run(1, "ip", "netns", "add", lab.space("bridge"))
+    for where, line in (
+        (1, f"ip link add docker0 type veth peer name eth0 netns {lab.space('bridge')}"),
+        (1, "ip address add 172.17.0.1/16 dev docker0"),
+        (1, "ip link set docker0 up"),
+        (1, "iptables -t nat -A POSTROUTING -s 172.17.0.0/16 -j MASQUERADE"),
+        ("bridge", "ip address add 172.17.0.2/16 dev eth0"),
+        ("bridge", "ip link set eth0 up"),
+        ("bridge", "ip route add default via 172.17.0.1"),
+    ):
+        lab.run(where, *line.split())
+
+
+def open_socket(lab: Lab, where: int | str, *kind: int) -> socket.socket:
+    with inside(lab.space(where)):
+        return socket.socket(*kind or (socket.AF_INET, socket.SOCK_DGRAM))
+
+
+@contextlib.contextmanager
+def nothing_arrives(lab: Lab) -> Iterator[None]:
+    """Assert that no listener receives a datagram that the block sends."""
+    before = len(lab.talk.heard)
+    yield
+    for address in (DB1, DB2):  # these take the same paths, so they arrive later
+        assert lab.ask_udp(1, address).endswith(GATE1)
+    assert lab.ask_udp("clients", lab.address(1), 8080).endswith(CLIENT)
+    assert lab.talk.heard[before:] == [GATE1, GATE1, CLIENT]
+
+
+def datagram(source: str, target: str) -> bytes:
+    """Return an IPv4 packet with a UDP datagram for PORT (RFC 791, RFC 768)."""
+    addresses = socket.inet_aton(source) + socket.inet_aton(target)
+    header = struct.pack("!BBHHHBBH", 0x45, 0, 29, 0, 0, 64, 17, 0) + addresses
+    checksum = 0xFFFF - sum(struct.unpack("!10H", header)) % 0xFFFF
+    udp = struct.pack("!HHHH", 4444, PORT, 9, 0) + b"?"
+    return header[:10] + struct.pack("!H", checksum) + addresses + udp
+
+
+def frame(source_mac: str, target_mac: str, payload: bytes, kind: int = 0x0800) -> bytes:
+    addresses = bytes.fromhex((target_mac + source_mac).replace(":", ""))
+    return addresses + struct.pack("!H", kind) + payload
+
+
+def mac_of(lab: Lab, where: int | str, interface: str = "eth0") -> str:
+    return lab.run(where, "ip", "-brief", "link", "show", interface).split()[2]
+
+
+@pytest.mark.parametrize("source", ["clients", "bridge"])
+def test_outsider_reaches_no_address_of_the_range(lab: Lab, source: str) -> None:
+    targets = [(address, PORT) for address in TASK_TARGETS]
+    targets += [(gate, port) for gate in (GATE1, GATE2) for port in (53, PROCESS_PORT)]
+    with contextlib.ExitStack() as stack:
+        for host, gate in ((1, GATE1), (2, GATE2)):
+            stack.enter_context(lab.listening(host, "resolver", gate, 53))
+            stack.enter_context(lab.listening(host, "process", "", PROCESS_PORT))
+        udp = stack.enter_context(open_socket(lab, source))
+        streams = []
+        with nothing_arrives(lab):
+            for target in targets:
+                udp.sendto(b"?", target)
+                stream = open_socket(lab, source, socket.AF_INET, socket.SOCK_STREAM)
+                streams.append(stack.enter_context(stream))
+                stream.setblocking(False)
+                stream.connect_ex(target)
+        for stream in streams:
+            with pytest.raises(OSError, match="not connected"):
+                stream.getpeername()
+    assert lab.ask_udp(source, lab.address(1), 8080).startswith("2t2 ")
+
+
+def test_task_reaches_other_tasks_only_with_a_common_network(lab: Lab) -> None:
+    with nothing_arrives(lab), open_socket(lab, "1t4") as udp:
+        for address in TASK_TARGETS:
+            udp.sendto(b"?", (address, PORT))
+    for address in TASK_TARGETS:
+        assert set(lab.ask("1t4", address)) == {"ConnectionRefusedError"}
+        assert lab.ask_udp("1t2", address).endswith(WEB)
+
+
+def test_outsider_cannot_use_a_tasks_address_at_a_published_port(lab: Lab) -> None:
+    with nothing_arrives(lab), open_socket(lab, "clients") as udp:
+        udp.setsockopt(socket.SOL_IP, socket.IP_TRANSPARENT, 1)
+        udp.bind((WEB, 0))
+        for host in (1, 2):
+            udp.sendto(b"?", (lab.address(host), 8080))
+
+
+@pytest.mark.parametrize("source", ["1t4", "bridge", 1])
+def test_forged_tunnel_packets_are_dropped(lab: Lab, source: int | str) -> None:
+    """The inner packet is a valid VXLAN frame (RFC 7348) from node 1 to node 2."""
+    forged = struct.pack("!II", 0x08 << 24, 2 << 8) + frame(mac(1), mac(2), datagram(WEB, DB2))
+    with nothing_arrives(lab), open_socket(lab, source) as udp:
+        for target in ((GATE2, INBOUND_PORT), (lab.address(2), TUNNEL_PORT)):
+            with contextlib.suppress(PermissionError):  # a local sender is told of the drop
+                udp.sendto(forged, target)
+
+
+def test_packet_mark_set_by_a_task_has_no_effect(lab: Lab) -> None:
+    """CAP_NET_RAW may set marks, and macvlan passes them on to the host."""
+    lab.run(1, "iptables", "-P", "INPUT", "DROP")
+    try:
+        with lab.listening(1, "sshd", "", 22), nothing_arrives(lab), open_socket(lab, "1t4") as udp:
+            for mark, target in ((lab.names(1).mark(2), (DB2, PORT)), (ACCEPTED, (GATE1, 22))):
+                udp.setsockopt(socket.SOL_SOCKET, socket.SO_MARK, struct.pack("I", mark))
+                udp.sendto(b"?", target)
+    finally:
+        lab.run(1, "iptables", "-P", "INPUT", "ACCEPT")
+
+
+def test_task_cannot_take_its_neighbours_address(lab: Lab) -> None:
+    own, gate = mac_of(lab, "1t4"), mac_of(lab, 1, lab.names(1).gateway)
+    arp = struct.pack("!HHBBH", 1, 0x0800, 6, 4, 1) + bytes.fromhex(own.replace(":", ""))
+    arp += socket.inet_aton(WEB) + bytes(6) + socket.inet_aton(GATE1)
+    with nothing_arrives(lab), open_socket(lab, "1t4", socket.AF_PACKET, socket.SOCK_RAW) as raw:
+        raw.bind(("eth0", 0))
+        raw.send(frame(own, "ff:ff:ff:ff:ff:ff", arp, 0x0806))
+        for address in (DB1, DB2):
+            raw.send(frame(own, gate, datagram(WEB, address)))
+    assert lab.ask_udp("2t2", WEB, timeout_s=SILENCE_S) == f"1t2 saw {DB2}"
+
+
+def test_interface_filter_stops_a_task_that_knows_its_neighbours_mac(lab: Lab) -> None:
+    victim, gate = mac_of(lab, "1t2"), mac_of(lab, 1, lab.names(1).gateway)
+    lab.confine(1, 4)
+    with nothing_arrives(lab), open_socket(lab, "1t4", socket.AF_PACKET, socket.SOCK_RAW) as raw:
+        raw.bind(("eth0", 0))
+        with contextlib.suppress(OSError):
+            raw.send(frame(victim, gate, datagram(WEB, DB2)))
+    assert lab.ask_udp("1t4", lab.address(1), 8080).startswith("2t2 ")
+
+
+def test_loopback_port_takes_only_its_own_address(lab: Lab) -> None:
+    port = HostPort(Protocol.TCP, 9001, Endpoint(WEB, PORT), "127.0.0.1")
+    lab.cluster.loopback_ports = {1: (port,)}
+    lab.apply()
+    with lab.listening(1, "host", "127.0.0.53", 9001):
+        assert set(lab.ask(1, "127.0.0.1", 9001)) == {f"1t2 saw {GATE1}"}
+        assert {said.split()[0] for said in lab.ask(1, "127.0.0.53", 9001)} == {"host"}
+
+
+def test_private_host_port_is_open_to_its_own_host_only(lab: Lab) -> None:
+    port = HostPort(Protocol.TCP, 9002, Endpoint(WEB, PORT), is_private=True)
+    lab.cluster.host_ports = {1: (port,)}
+    lab.apply()
+    assert {said.split()[0] for said in lab.ask(1, lab.address(1), 9002)} == {"1t2"}
+    for source in ("clients", "bridge", "1t4", 2):
+        assert set(lab.ask(source, lab.address(1), 9002)) == {"ConnectionRefusedError"}
+
+
+def test_docker_user_rules_hold_if_the_agent_starts_after_docker(lab: Lab) -> None:
+    """The jump is behind Cube's rule at first, where older releases left it."""
+    lab.run(1, "iptables", "-N", "DOCKER-USER")
+    lab.run(1, "iptables", "-A", "FORWARD", "-j", "DOCKER-USER")
+    lab.run(1, "iptables", "-A", "DOCKER-USER", "-s", CLIENT, "-j", "DROP")
+    try:
+        lab.apply()
+        assert set(lab.ask("clients", lab.address(1), 8080, timeout_s=SILENCE_S)) == {
+            "TimeoutError"
+        }
+        assert lab.run(1, "iptables", "-S", "FORWARD").count(lab.names(1).gateway) == 1
+    finally:
+        lab.run(1, "iptables", "-F", "DOCKER-USER")
+    until(lambda: lab.ask_udp("clients", lab.address(1), 8080).startswith("2t2 "))

@@ -1,0 +1,67 @@
+"""A job gets only the names and ports that are free, and a slow host keeps its network."""
+
+from __future__ import annotations
+
+import socket
+
+import pytest
+
+from cube.adapters.held_ports import HeldPorts
+from cube.adapters.linux_network.host import accept_position
+from cube.agent.network import TIMEOUTS_MAX, inspect_host
+from cube.model.errors import Unavailable
+from cube.model.network import Mesh, MeshKind
+from cube.model.spec import Protocol
+from cube.model.warnings import warnings
+from tests.builders import job
+from tests.fakes.mesh_cluster import container
+from tests.fakes.network import FakeNetwork
+from tests.ports import free_port
+
+OURS = "-A FORWARD -m mark --mark 0xe0000000 -m comment --comment cube1 -j ACCEPT"
+JUMP = "-A FORWARD -j DOCKER-USER"
+OTHER = "-A FORWARD -j DOCKER-FORWARD"
+
+
+def test_job_named_like_a_top_level_domain_gets_a_warning() -> None:
+    [warning] = warnings(job("com", {"github": container()}))
+    assert "github.com leads to this job" in warning
+
+
+def test_dns_port_is_not_taken_from_a_resolver_at_any_address() -> None:
+    port = (Protocol.UDP, free_port())
+    held = HeldPorts(names_port=port[1])
+    with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as resolver:
+        resolver.bind(("127.0.0.54", port[1]))
+        taken = held.hold(frozenset([port]))
+    held.hold(frozenset())
+    assert taken == {port}
+
+
+@pytest.mark.parametrize(
+    ("rules", "expected"),
+    [
+        ([], (1, False)),
+        ([JUMP, OTHER], (2, False)),
+        ([OURS, JUMP, OTHER], (2, True)),
+        ([JUMP, OTHER, OURS], (0, False)),
+        ([JUMP, OURS.replace("cube1", "cube12")], (2, False)),
+    ],
+)
+def test_accept_rule_goes_after_docker_user(rules: list[str], expected: tuple[int, bool]) -> None:
+    assert accept_position("\n".join(["-P FORWARD DROP", *rules]), "cube1") == expected
+
+
+@pytest.mark.parametrize(
+    ("timeouts", "kind"), [(1, MeshKind.KERNEL), (TIMEOUTS_MAX, MeshKind.ENGINE)]
+)
+async def test_host_is_inspected_again_after_a_timeout(timeouts: int, kind: MeshKind) -> None:
+    errors = [Unavailable("nft has not ended after 20 s")] * timeouts
+
+    class SlowNetwork(FakeNetwork):
+        async def look(self) -> Mesh:
+            if errors:
+                raise errors.pop()
+            return self.mesh
+
+    assert (await inspect_host(SlowNetwork())).kind is kind

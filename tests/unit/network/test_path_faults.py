@@ -1,0 +1,112 @@
+"""From missed probes to the node, the cause and the command that users see."""
+
+from __future__ import annotations
+
+import msgspec
+import pytest
+
+from cube.model import commands as c
+from cube.model.cluster import ClusterState
+from cube.model.lifecycle import NodeStatus
+from cube.model.network import UNREACHABLE_MAX, Firewall, Mesh, PathReport
+from cube.model.path_faults import path_faults, path_warnings
+from cube.model.spec import PortSpec
+from cube.network.probing import broken_paths, count_misses, next_targets
+from cube.scheduler import why_network
+from tests.builders import job
+from tests.fakes.mesh_cluster import MeshCluster, container, mesh_facts
+
+FINE = PathReport()
+
+
+def cluster_with(*reports: PathReport | None) -> MeshCluster:
+    cluster = MeshCluster("n1", "n2", "n3")
+    for number, report in enumerate(reports, 1):
+        mesh = msgspec.structs.replace(mesh_facts(f"n{number}").mesh, path=report)
+        cluster.do(c.RegisterNode(mesh_facts(f"n{number}", mesh=mesh)))
+    return cluster
+
+
+def why(state: ClusterState) -> list[str]:
+    shop = state.job_named("shop")
+    assert shop is not None
+    return [f"{one.summary} {one.suggestions}" for one in why_network.explain(state, shop)]
+
+
+def test_every_peer_is_probed_in_turn_at_a_bounded_cost() -> None:
+    peers = list(range(1, 101))
+    rounds = [next_targets(peers, {}, turn) for turn in range(34)]
+    assert set().union(*rounds) == set(peers)
+    assert {len(targets) for targets in rounds} == {3}
+    assert len(next_targets(peers, dict.fromkeys(peers, 1), 20)) == UNREACHABLE_MAX + 3
+    assert next_targets([], {}, 1) == set()
+
+
+def test_path_is_broken_after_three_misses_and_mended_by_one_reply() -> None:
+    misses: dict[int, int] = {}
+    results = []
+    for answered in ({1}, {1}, {1}, {1, 2}):
+        misses = count_misses(misses, {1, 2}, answered)
+        results.append(broken_paths(misses))
+    assert results == [[], [], [2], []]
+
+
+@pytest.mark.parametrize(
+    ("reports", "blamed"),
+    [
+        ((FINE, FINE, FINE), []),
+        ((PathReport(False, (2, 3)), PathReport(False, (1,)), PathReport(False, (1,))), ["n1"]),
+        ((PathReport(True), FINE, FINE), ["n1"]),
+        ((PathReport(False, (2,), Firewall.NFTABLES), PathReport(False, (1,)), FINE), ["n1"]),
+        ((PathReport(False, (3,)), FINE, None), []),
+    ],
+)
+def test_fault_is_attributed_to_the_likeliest_node(
+    reports: tuple[PathReport | None, ...], blamed: list[str]
+) -> None:
+    assert [fault.node.name for fault in path_faults(cluster_with(*reports).state)] == blamed
+
+
+def test_node_that_is_not_ready_is_not_blamed() -> None:
+    state = cluster_with(PathReport(False, (2,)), FINE, FINE).state
+    node = state.nodes[state.node_names["n2"]]
+    nodes = state.nodes.set(node.id, msgspec.structs.replace(node, status=NodeStatus.SUSPECT))
+    assert path_faults(msgspec.structs.replace(state, nodes=nodes)) == []
+
+
+def test_status_and_why_name_firewalld_and_the_command() -> None:
+    blocked = PathReport(True, (1, 2), Firewall.FIREWALLD, "cube")
+    cluster = cluster_with(PathReport(False, (3,)), PathReport(False, (3,)), blocked)
+    cluster.submit(job("shop", {"db": container()}))
+    cluster.run("shop", "db", "n3")
+    for [text] in (path_warnings(cluster.state), why(cluster.state)):
+        assert "tasks on n3 cannot resolve names or reach tasks on n1" in text
+        assert "firewall-cmd --zone=trusted --add-interface=cube+" in text
+
+
+def test_why_names_a_task_that_is_older_than_its_nodes_network() -> None:
+    cluster = MeshCluster("n1", mesh_facts("n2", mesh=Mesh()))
+    cluster.submit(job("shop", {"db": container()}))
+    cluster.run("shop", "db", "n2")
+    cluster.do(c.RegisterNode(mesh_facts("n2")))
+    [text] = why(cluster.state)
+    assert "shop.db.0 started before n2 had its network" in text
+    assert "cube restart shop" in text
+
+
+@pytest.mark.parametrize(
+    ("port", "ingress", "is_private"),
+    [
+        (PortSpec(80), ("shop.example.com",), True),
+        (PortSpec(80, publish=8080), (), True),
+        (PortSpec(80, host=8080), ("shop.example.com",), False),
+        (PortSpec(80), (), False),
+    ],
+)
+def test_host_port_behind_a_site_or_published_port_is_private(
+    port: PortSpec, ingress: tuple[str, ...], is_private: bool
+) -> None:
+    cluster = MeshCluster("n1")
+    cluster.submit(job("shop", {"web": container(ports={"http": port}, ingress=ingress)}))
+    cluster.run("shop", "web", "n1")
+    assert [one.is_private for one in cluster.plan("n1").host_ports] == [is_private]
