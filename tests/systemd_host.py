@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import contextlib
 import os
+import shlex
 import shutil
 import signal
 import subprocess
@@ -16,6 +17,7 @@ import time
 from collections.abc import Callable, Iterator
 from pathlib import Path
 
+import cube
 from tests.faults.networks import Hosts
 
 BOOT_S = 60.0  # on a busy machine
@@ -99,6 +101,24 @@ class SystemdHost:
         )  # fmt: skip
         until(self._has_booted, BOOT_S)
 
+    def give_program_to_root(self) -> None:
+        """Make root the only account that can change Cube's files, as `cube agent install` requires.
+
+        The checkout may be anywhere and belong to any account. Only this host's layer changes.
+        """
+        trees = {Path(cube.__file__).parent, Path(sys.prefix)} - {Path(sys.base_prefix)}
+        paths = {*trees, Path(CUBE), Path(sys.executable), Path(os.__file__)}
+        paths |= {path for tree in trees for path in tree.rglob("*") if path.is_symlink()}
+        paths |= {path.resolve() for path in paths}
+        steps = {step for path in paths for step in (path, *path.parents)}
+        # Every changed file is copied to the layer, so only those that need it are touched.
+        repair = shlex.split(
+            "! -uid 0 -exec chown -h 0 {} + , ! -type l ! -perm -1000 "
+            "( -perm -002 -o -perm -020 ! -gid 0 ) -exec chmod go-w {} +"
+        )
+        self.run("find", *map(str, steps), "-maxdepth", "0", *repair)
+        self.run("find", "-H", *map(str, trees), *repair)
+
     def _has_booted(self) -> bool:
         assert self._outer is not None
         assert self._outer.poll() is None, (self._directory / "errors").read_text()
@@ -165,6 +185,7 @@ def systemd_hosts(count: int) -> Iterator[list[SystemdHost]]:
             host = SystemdHost(f"h{number}", network.space(number))
             stack.callback(host.close)
             host.boot()
+            host.give_program_to_root()
             hosts.append(host)
         yield hosts
 

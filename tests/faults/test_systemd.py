@@ -8,7 +8,7 @@ import shutil
 
 import pytest
 
-from tests.systemd_host import SystemdHost, systemd_hosts, until
+from tests.systemd_host import CUBE, SystemdHost, systemd_hosts, until
 
 pytestmark = [
     pytest.mark.e2e,
@@ -44,6 +44,11 @@ def test_tasks_outlive_whatever_befalls_the_agent_of_a_service() -> None:
     with systemd_hosts(2) as [host, other]:
         told = host.cube("agent", "install", "--bind", "10.99.0.9", code=2)
         assert "10.99.0.9" in told
+        host.run("chown", "nobody", CUBE)
+        for user in ("root", "cube"):  # with --user too, the unit runs the program once as root
+            told = host.cube("agent", "install", "--user", user, code=1)
+            assert f"an account other than root can change {CUBE}" in told
+        host.run("chown", "root", CUBE)
         assert host.run("ls", "/etc/cube", code=2).stdout == "", "nothing was written"
         host.run("mkdir", "/etc/cube")
         config = '[drivers.docker]\nenabled = "false"\n[drivers.process]\nenabled = "true"\n'

@@ -62,8 +62,8 @@ def install(
         found = re.search(r"^User=(.+)$", unit_before, re.MULTILINE)
         user = found[1] if found else ""
     user = "" if user == "root" else user
-    if not user:
-        check_root_only(find_program(), Path(CONFIG), is_one_file=PROGRAM in os.environ)
+    # Also with a user: the unit's ExecStartPre lines run the program as root.
+    check_root_only(find_program(), Path(CONFIG), is_one_file=PROGRAM in os.environ)
     before = systemd.look()
     text = _read(CONFIG)
     text = changed(text or template(), values_of(flags, text), CONFIG)
