@@ -69,10 +69,15 @@ class ReadGate:
 
     def check(self, path: Path) -> None:
         """Raise CommandError if `path` exists and the project may not read all that is below it."""
-        if not os.path.exists(path):
-            return
-        real = real_path(path)
-        what = f"refusing to read {str(real)!r}"
+        if os.path.exists(path):
+            self._check(real_path(path), "read")
+
+    def check_output(self, path: Path) -> None:
+        """Like check(), but for a path that will be written, and may not exist yet."""
+        self._check(real_path(path), "write")
+
+    def _check(self, real: Path, verb: str) -> None:
+        what = f"refusing to {verb} {str(real)!r}"
         for private in self._private:
             if real.is_relative_to(private) or private.is_relative_to(real):
                 why = f"{private} may hold Cube's credentials, which no project can read"

@@ -15,11 +15,18 @@ from cube.model.compose.preparation import Build
 def check_build(build: Build, directory: Path) -> None:
     """Raise CommandError if the build would use a path that the project may not read."""
     gate = ReadGate(directory)
-    for path in _paths(build):
-        gate.check(directory / path)
-        # Docker removes `..` from some paths before it follows their links.
-        for base in (directory, real_path(directory)):
-            gate.check(Path(os.path.normpath(base / path)))
+    for check, paths in ((gate.check, _paths(build)), (gate.check_output, _outputs(build))):
+        for path in paths:
+            check(directory / path)
+            # Docker removes `..` from some paths before it follows their links.
+            for base in (directory, real_path(directory)):
+                check(Path(os.path.normpath(base / path)))
+
+
+def _outputs(build: Build) -> Iterator[str]:
+    for flag, value in itertools.pairwise(build.flags):
+        if flag == "--cache-to":
+            yield from _field_paths(flag, value)
 
 
 def _paths(build: Build) -> Iterator[str]:
@@ -39,7 +46,7 @@ def _paths(build: Build) -> Iterator[str]:
         elif flag == "--ssh":
             paths = value.partition("=")[2].split(",")
             yield from (path or os.environ.get("SSH_AUTH_SOCK", "") for path in paths)
-        elif flag in ("--secret", "--cache-from", "--cache-to"):
+        elif flag in ("--secret", "--cache-from"):
             yield from _field_paths(flag, value)
 
 

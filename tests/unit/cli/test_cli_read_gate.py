@@ -9,9 +9,11 @@ import click
 import pytest
 from click.testing import CliRunner
 
+from cube.cli.context import Settings
 from cube.cli.exits import CommandError
 from cube.cli.files.job_files import JobFiles, read_job
 from cube.cli.files.read_gate import allow_read_option
+from cube.cli.images.build import make_sure
 from cube.cli.images.build_paths import check_build
 from cube.cli.install.ownership import replaceable_part
 
@@ -95,6 +97,7 @@ def test_token_variable_is_hidden(project: Path, monkeypatch: pytest.MonkeyPatch
         "additional_contexts: {a: ..}",
         "ssh: [a=../outside]",
         "cache_from: ['type=local,src=..']",
+        "cache_to: ['type=local,dest=../new']",
         "secrets: [a]",
         "secrets: [b]",
     ],
@@ -102,8 +105,23 @@ def test_token_variable_is_hidden(project: Path, monkeypatch: pytest.MonkeyPatch
 def test_build_path_outside_of_project_is_refused(project: Path, build: str) -> None:
     top = "secrets: {a: {file: ../outside}, b: {file: 'x,env=HOME'}}"
     [found] = read_job(compose(project, f"build: {{{build}}}", top)).builds
-    with pytest.raises(CommandError, match=r"refusing to read|cannot build with"):
+    with pytest.raises(CommandError, match=r"refusing to (read|write)|cannot build with"):
         check_build(found, project)
+
+
+def test_run_with_build_context_outside_of_project_is_refused(project: Path) -> None:
+    (project.parent / "other").mkdir()
+    files = compose(project, "build: ../other")
+    with pytest.raises(CommandError, match=r"refusing to read .*other"):
+        make_sure(Settings(), files, read_job(files).builds, is_built=True)
+
+
+@pytest.mark.parametrize("variable", ["COMPOSE_FILE", "COMPOSE_ENV_FILES"])
+def test_dotenv_cannot_name_further_files(project: Path, variable: str) -> None:
+    (project.parent / "outside").write_text("A=canary\n")
+    (project / ".env").write_text(f"{variable}=../outside\n")
+    job = read_job(compose(project, "environment: ['B=${A:-unset}']"))
+    assert b"unset" in job.data
 
 
 def test_program_in_writable_directory_is_replaceable(tmp_path: Path) -> None:
