@@ -248,24 +248,25 @@ def flat(keys: dict[str, object]) -> list[object]:
 def test_a_compromised_node_is_removed_and_all_keys_are_replaced(
     secure: TestCluster, tmp_path: Path
 ) -> None:
-    secure.form(2)
-    first, gone = secure.nodes
+    secure.form(3)
+    gone, kept, third = secure.nodes  # only the first node's disk has an operator's token
     for name in ("password", "other"):
         secure.cube("secret", "set", name, "-", stdin=b"first")
-    secure.cube("node", "cordon", first.name)
+    for node in (kept, third):
+        secure.cube("node", "cordon", node.name)
     secure.run("-", stdin=JOB.replace("count = 4", "count = 1").encode())
     gone.kill()
     wait_for("it is declared down", lambda: "down" in secure.cube("node", "ls").stdout)
     copy = tmp_path / "copy.crt"  # as users elsewhere have it
-    copy.write_bytes((first.directory / "ca.crt").read_bytes())
-    token = (first.directory / "operator-token").read_text().strip()
+    copy.write_bytes((gone.directory / "ca.crt").read_bytes())
+    token = (gone.directory / "operator-token").read_text().strip()
     token_file = tmp_path / "token"
     token_file.write_text(token)
     user = ("--cacert", str(copy), "--token-file", str(token_file))
     added = secure.cube_json("token", "create", "--role", "operator")["token"]
     on_disk = {
         found.decode()
-        for path in first.directory.rglob("*")
+        for path in gone.directory.rglob("*")
         if path.is_file()
         for found in re.findall(rb"cube_[0-9a-f]{8}_[0-9a-f]{64}", path.read_bytes())
     }
@@ -275,13 +276,13 @@ def test_a_compromised_node_is_removed_and_all_keys_are_replaced(
         *user, "node", "rm", gone.name, "--compromised", "--yes", data_dir=nothing, timeout_s=200
     ).stderr
     for sentence in (
-        "secrets of jobs that ran there: password\n", "so these too: other\n", "the new keys go to n1",
+        "secrets of jobs that ran there: password\n", "so these too: other\n", "the new keys go to n2, n3",
         f"added the cluster's new CA to {copy}", "replaced the CA",
     ):  # fmt: skip
         assert sentence in said
     assert "no nodes" not in secure.cube(*user, "node", "ls", data_dir=nothing).stdout
-    assert copy.read_text().strip() == (first.directory / "ca.crt").read_text().strip()
-    assert "nodes that joined in the last 30 days:\n  n1 at" in said
+    assert copy.read_text().strip() == (kept.directory / "ca.crt").read_text().strip()
+    assert re.search(r"nodes that joined in the last 30 days:\n  n[23] at", said)
     for stolen in (*on_disk, added):
         secure.cube("--cacert", str(copy), "--token", stolen, "node", "ls", code=6)
     # Who was away all the time is told what to do.

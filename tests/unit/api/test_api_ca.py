@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import AsyncIterator
+from pathlib import Path
 from typing import Any
 
 import msgspec
@@ -14,11 +15,15 @@ from cube.adapters.trust.envelope import seal_envelope
 from cube.api.auth import Access
 from cube.cli.commands.token_revocation import revoke_tokens
 from cube.cli.context import Settings
+from cube.client.client import Client
+from cube.client.contexts import Context, Contexts
+from cube.client.credentials import Credentials
 from cube.model import commands as c
 from cube.model.ids import ClusterId
 from cube.model.levels import OWNERSHIP
+from cube.model.places import CA_FILE, NODE_RECORD_FILE, OPERATOR_TOKEN_FILE
 from cube.model.rotation import ca_id
-from cube.model.trust import FIRST_OPERATOR, TokenRole
+from cube.model.trust import FIRST_OPERATOR, TokenRole, parse_api_token
 from cube.services.joining.certificates import CA_KEY_PURPOSE
 from cube.services.joining.keyring import first_gossip_key
 from tests.fakes.keys import NODE_KEYS
@@ -118,3 +123,42 @@ async def test_keep_tokens_removes_only_the_token_stored_on_a_node(api: Served, 
     await asyncio.to_thread(revoke_tokens, settings, keep_tokens=True)
     settings.close()
     assert set(api.world.state.trust.tokens) == {IDS["operator"], IDS["viewer"]}
+
+
+@pytest.mark.parametrize("place", ["context", "data directory", "stolen data directory"])
+async def test_new_token_is_saved_in_place_of_old_one_except_on_stolen_node(
+    api: Served,
+    place: str,
+    tmp_path: Path,
+    monkeypatch: pytest.MonkeyPatch,
+    capsys: pytest.CaptureFixture[str],
+) -> None:
+    old, address = OPERATOR["Authorization"].split()[1], f"http://{api.address}"
+    ca = api.world.state.trust.ca_certificate_pem
+    for name in ("XDG_CONFIG_HOME", "CUBE_DATA_DIR"):
+        monkeypatch.setenv(name, str(tmp_path))
+    # A token that was found, not given, is sent only over TLS, which this API does not have.
+    monkeypatch.setattr(
+        Settings,
+        "another_client",
+        lambda self: Client([address], Credentials(token=self.token or old)),
+    )
+    settings, file = Settings(), tmp_path / OPERATOR_TOKEN_FILE
+    if place == "context":
+        contexts = Contexts({"XDG_CONFIG_HOME": str(tmp_path)})
+        contexts.save(Context(name="prod", addresses=(address,)), ca, old)
+        file = contexts.token_file("prod")
+        settings.take(context="prod")
+    else:
+        file.write_text(old)
+        (tmp_path / CA_FILE).write_text(ca)
+        (tmp_path / NODE_RECORD_FILE).write_text('{"node_id": "id-here"}')
+        settings.take(addr=address)
+    is_stolen = place.startswith("stolen")
+    node_id = "id-here" if is_stolen else "id-other"
+    await asyncio.to_thread(revoke_tokens, settings, keep_tokens=False, stolen_node_id=node_id)
+    settings.close()
+    saved, printed = file.read_text().strip(), capsys.readouterr().out.strip()
+    assert (saved == old, bool(printed)) == (is_stolen, is_stolen)
+    assert set(api.world.state.trust.tokens) == {parse_api_token(printed or saved).id}
+    assert is_stolen or file.stat().st_mode & 0o777 == 0o600
