@@ -11,8 +11,10 @@ Their parent is closed to other accounts, so their own modes matter only inside 
 
 from __future__ import annotations
 
+import asyncio
 import contextlib
 import json
+import logging
 import os
 import re
 import stat
@@ -22,6 +24,7 @@ from pathlib import Path
 import aiohttp
 
 from cube.adapters.file_disk import write_atomically
+from cube.adapters.trees import remove_tree, unfinished_in
 from cube.model.errors import Unavailable
 from cube.model.ingress import (
     ADMIN_DIRECTORY,
@@ -39,6 +42,9 @@ ANSWER_BYTES_MAX = 4_096
 REASON_CHARS_MAX = 500
 _TOKEN = re.compile(r"[A-Za-z0-9_-]{1,200}")  # the alphabet of RFC 8555; it becomes a file name
 _URL = f"http://{ADMIN_HOST}/load"
+_RETIRED = "old-"
+
+_log = logging.getLogger(__name__)
 
 
 class CaddyProxy:
@@ -48,7 +54,7 @@ class CaddyProxy:
         self._root = data_dir.absolute() / "proxy"
         self._config = self._root / "config"
         self._socket = self._root / "admin" / SOCKET
-        # Earlier releases mounted this directory writable. Nothing in it is ever opened.
+        # Earlier releases mounted this directory writable. No file in it is ever opened.
         self._old_directory = data_dir.absolute() / "ingress"
         # An agent that is not root can connect only to a socket of its own account.
         uid, gid = (os.geteuid(), os.getegid()) if os.geteuid() else (PROXY_UID, PROXY_UID)
@@ -68,7 +74,7 @@ class CaddyProxy:
                 self._write(CONFIG_FILE, document)
             if self.is_outdated():
                 # Renaming touches nothing inside, however large or deep the tree is.
-                retired = self._root / f"old-{self._old_directory.lstat().st_ino}"
+                retired = self._root / f"{_RETIRED}{self._old_directory.lstat().st_ino}"
                 self._old_directory.rename(retired)
         except OSError as error:
             raise Unavailable(f"cannot prepare {self._root}: {error.strerror}") from error
@@ -114,7 +120,17 @@ class CaddyProxy:
         if status != 200:
             return _reason(answer) or f"status {status}"
         self._write(CONFIG_FILE, document)
+        await asyncio.to_thread(self._remove_retired)
         return ""
+
+    def _remove_retired(self) -> None:
+        """Remove the directories of earlier releases, which have private keys."""
+        try:
+            for name in (*os.listdir(self._root), *unfinished_in(self._root)):
+                if name.startswith(_RETIRED):
+                    remove_tree(self._root / name)
+        except OSError as error:  # the next document tries again
+            _log.warning("old_proxy_directory_not_removed cause=%s", _printable(error))
 
     async def _post(self, document: bytes) -> tuple[int, bytes]:
         # Connecting through the descriptor reaches the inode that was checked, even if the name is

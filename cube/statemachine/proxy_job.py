@@ -5,21 +5,29 @@ from __future__ import annotations
 import msgspec
 
 from cube.model import commands as c
+from cube.model.certificates import ACCOUNT, ORDER
 from cube.model.cluster import Job
 from cube.model.ingress import INGRESS_JOB
 from cube.model.levels import OWNERSHIP
 from cube.model.outcome import Rejected, RejectReason
 from cube.model.proxy_trust import RESERVED, is_operator, is_trusted, untrusted_image
 from cube.model.repository import split_own
-from cube.model.stored import StoredRef
+from cube.model.stored import CERT, StoredRef
 from cube.statemachine.draft import Draft
 
 
 def refusal(draft: Draft, body: c.Body) -> Rejected | None:
-    """Refuse a command that affects the proxy's job, unless its actor is an operator."""
+    """Refuse a command that affects the proxy's job or certificates, unless an operator gave it."""
     if draft.level < OWNERSHIP or is_operator(draft.trust, draft.actor):
         return None
+    if isinstance(body, c.StoreVersion | c.RemoveStored) and _is_for_certificates(body.name):
+        return Rejected(RejectReason.REFUSED, f"only an operator may change secret {body.name}")
     return Rejected(RejectReason.REFUSED, RESERVED) if _affects_proxy(draft, body) else None
+
+
+def _is_for_certificates(name: str) -> bool:
+    # A certificate serves every job below its host name, and a token does not stand for a job.
+    return name.startswith(CERT) or name in (ACCOUNT, ORDER)
 
 
 def _affects_proxy(draft: Draft, body: c.Body) -> bool:

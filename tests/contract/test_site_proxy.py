@@ -148,6 +148,34 @@ def test_links_in_directory_of_earlier_release_are_not_followed(tmp_path: Path) 
     assert not proxy.is_outdated()
 
 
+async def test_keys_of_earlier_release_are_removed_once_new_proxy_serves(
+    caddy: Running, tmp_path: Path
+) -> None:
+    [data] = tmp_path.iterdir()
+    (tmp_path / "victim").mkdir()
+    (tmp_path / "victim/file").touch()
+    (data / "ingress").mkdir()
+    (data / "ingress/caddy.json").write_text("private keys")
+    (data / "ingress/challenges").symlink_to(tmp_path / "victim")
+    caddy.kill()
+    await caddy.start()
+    assert await caddy.proxy.load(caddy.document(SITE)) == ""
+    assert sorted(os.listdir(data / "proxy")) == ["admin", "config"]
+    assert (tmp_path / "victim/file").exists()
+
+
+def test_proxy_can_use_its_directories_under_umask_of_service(tmp_path: Path) -> None:
+    proxy, before = CaddyProxy(tmp_path), os.umask(0o077)
+    try:
+        config, admin = (Path(mount.source) for mount in proxy.mounts(b"{}"))
+        proxy.answer({"token": "answer"})
+    finally:
+        os.umask(before)
+    # No setgid bit either, which RestrictSUIDSGID would refuse.
+    assert {path.stat().st_mode & 0o7777 for path in (config, *config.rglob("*"))} == {0o755, 0o644}
+    assert admin.stat().st_mode & 0o7777 == 0o777
+
+
 @pytest.mark.parametrize("kind", ["symlink", "hard link", "fifo"])
 async def test_socket_replaced_by_proxy_is_not_connected_to(
     kind: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch

@@ -11,8 +11,10 @@ from pathlib import Path
 
 import pytest
 
+from cube.api.auth import Access
 from cube.cli.commands.top import Row, sorted_rows
 from cube.model.errors import DriverFailed
+from cube.model.ingress import INGRESS_JOB
 from cube.model.launch import TaskStats
 from cube.model.lifecycle import TaskState
 from cube.model.trust import TokenRole
@@ -26,6 +28,18 @@ from tests.unit.api.test_api_streams import two_nodes
 from tests.unit.client.test_conversation import terminal
 
 ROOT = Path(__file__).resolve().parents[3]
+
+
+async def test_signal_to_proxy_needs_operator() -> None:
+    async with served(access=Access(tokens=True)) as api:
+        [task] = api.world.running(job_spec(INGRESS_JOB), "n1")
+        for role, status in ((TokenRole.DEPLOYER, 403), (TokenRole.OPERATOR, 200)):
+            api.world.do(create_token(role))
+            async with api.client.post(
+                f"/v1/tasks/{task.id}/signal", json={"signal": "HUP"}, headers=bearer(IDS[role])
+            ) as response:
+                assert response.status == status, await response.text()
+        assert len(api.local_tasks.signals) == 1
 
 
 async def test_a_signal_goes_to_the_tasks_node() -> None:

@@ -6,12 +6,18 @@ import msgspec
 import pytest
 
 from cube.model import commands as c
+from cube.model.certificates import ACCOUNT
+from cube.model.deployment import DeploymentAction
+from cube.model.errors import BadConfig
 from cube.model.ids import JobId
 from cube.model.ingress import INGRESS_JOB, IngressSettings, ingress_job
+from cube.model.jobfile.read import parse_toml
 from cube.model.levels import OWNERSHIP
 from cube.model.outcome import Rejected
-from cube.model.proxy_trust import RESERVED
-from cube.model.spec import PortSpec
+from cube.model.proxy_trust import RESERVED, is_trusted
+from cube.model.repository import Blob, PushedImage
+from cube.model.spec import MountSpec, MountType, PortSpec
+from cube.model.stored import StoredKind
 from cube.network.proxy_job import ACTOR, next_step
 from tests.builders import job
 from tests.fakes.mesh_cluster import MeshCluster, container
@@ -28,6 +34,18 @@ def cluster_at(level: int) -> MeshCluster:
 def with_sites(name: str, *sites: str) -> c.SubmitJob:
     group = container(ingress=sites, ports={"http": PortSpec(target=80)})
     return c.SubmitJob(job(name, {"web": group}), JobId(name))
+
+
+def push(repository: str) -> c.PushImage:
+    digest = f"sha256:{'1' * 64}"
+    image = PushedImage(digest=digest, media_type="m", blobs=(Blob(digest, 1),))
+    return c.PushImage(repository, "2", image, 10)
+
+
+def store(kind: StoredKind, name: str) -> c.StoreVersion:
+    if kind is StoredKind.CONFIG:
+        return c.StoreVersion(kind, name, b"new", 3)
+    return c.StoreVersion(kind, name, b"sealed", 3, b"f" * 32)
 
 
 def test_every_command_on_proxy_job_by_deployer_is_refused() -> None:
@@ -47,11 +65,63 @@ def test_every_command_on_proxy_job_by_deployer_is_refused() -> None:
         c.StopTask(task.id),
         c.RestartTask(task.id),
         c.RemoveImage("team/caddy", "2"),
+        push("team/caddy"),
+        *(c.SteerDeployment(INGRESS_JOB, 1, action) for action in DeploymentAction),
     ]
     for body in bodies:
         outcome = cluster.do(body, actor=DEPLOYER)
         assert isinstance(outcome, Rejected), body
         assert outcome.message == RESERVED
+
+
+@pytest.mark.parametrize("kind", StoredKind)
+def test_change_of_value_that_proxy_uses_by_deployer_is_refused(kind: StoredKind) -> None:
+    cluster = cluster_at(OWNERSHIP)
+    cluster.do(store(kind, "used"))
+    group = container(mounts=(MountSpec(MountType(kind.value), "/used", "used"),))
+    cluster.do(c.SubmitJob(job(INGRESS_JOB, {"proxy": group}), JobId("proxy")))
+    for body in (store(kind, "used"), c.RemoveStored(kind, "used")):
+        outcome = cluster.do(body, actor=DEPLOYER)
+        assert isinstance(outcome, Rejected)
+        assert outcome.message == RESERVED
+    assert not isinstance(cluster.do(store(kind, "other"), actor=DEPLOYER), Rejected)
+
+
+def test_change_of_certificate_or_acme_account_needs_operator_from_level_4() -> None:
+    certificate = store(StoredKind.SECRET, "cert/a.org")
+    assert not isinstance(cluster_at(OWNERSHIP - 1).do(certificate, actor=DEPLOYER), Rejected)
+    cluster = cluster_at(OWNERSHIP)
+    assert not isinstance(cluster.do(certificate), Rejected)
+    removals = [c.RemoveStored(StoredKind.SECRET, name) for name in (certificate.name, ACCOUNT)]
+    bodies: list[c.Body] = [certificate, *removals]
+    for body in bodies:
+        outcome = cluster.do(body, actor=DEPLOYER)
+        assert isinstance(outcome, Rejected)
+        assert "only an operator" in outcome.message
+
+
+@pytest.mark.parametrize("level", [OWNERSHIP - 1, OWNERSHIP])
+def test_image_pushed_by_deployer_never_gets_keys_of_sites(level: int) -> None:
+    cluster = cluster_at(level)
+    cluster.do(push("team/caddy"), actor=DEPLOYER)
+    outcome = cluster.do(c.SubmitJob(ingress_job("team/caddy:2"), JobId("proxy")))
+    if level == OWNERSHIP:
+        assert isinstance(outcome, Rejected)
+        assert "no operator has pushed its image team/caddy:2" in outcome.message
+    else:
+        proxy = cluster.state.jobs[JobId("proxy")]
+        assert not is_trusted(cluster.state, proxy, proxy.versions[-1])
+
+
+@pytest.mark.parametrize(
+    "site", ["a.org.", "a.org./x", "a%2eorg", "a.org/%6cogin", "a.org:443", "*.org", "a.org/*"]
+)
+def test_other_spelling_of_site_is_not_a_valid_job(site: str) -> None:
+    text = 'name = "a"\ntype = "service"\n[groups.a]\nimage = "a"\n'
+    text += 'ports.http.target = 80\ningress = "{}"\n'
+    parse_toml(text.format("a.org").encode())
+    with pytest.raises(BadConfig):
+        parse_toml(text.format(site).encode())
 
 
 def test_proxy_job_submitted_by_deployer_before_level_4_is_replaced() -> None:
@@ -69,6 +139,8 @@ def test_proxy_job_submitted_by_deployer_before_level_4_is_replaced() -> None:
         ("a.org/x", "a.org"),
         ("a.org/x", "A.ORG/X"),
         ("a.org/x", "a.org/y"),
+        ("a.org/x", "a.org/y/../x"),
+        ("a.org/x", "a.org//x"),
     ],
 )
 def test_site_below_host_of_stopped_job_needs_operator(first: str, second: str) -> None:
