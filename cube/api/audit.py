@@ -50,6 +50,7 @@ ACTIONS: Mapping[tuple[str, str], str] = {
     ("DELETE", "/v1/nodes/{node}/volumes/{name}"): "remove volume",
     ("POST", "/v1/volumes/recover"): "recover volume",
     ("POST", "/v1/nodes/{node}/gc"): "clean up node",
+    ("POST", "/v1/apps/{name}"): "change application",
     ("POST", "/v1/tokens"): "create token",
     ("DELETE", "/v1/tokens/{name}"): "remove token",
     ("POST", "/v1/sign-in/codes"): "sign in to the dashboard",

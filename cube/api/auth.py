@@ -92,6 +92,7 @@ class Identity(msgspec.Struct, frozen=True):
     token_id: str = ""
     node_id: NodeId = _NO_NODE
     remote: str = ""
+    app: str = ""  # the application that the token is limited to
 
 
 NOBODY = Identity(CallerKind.NOBODY, "anonymous")
@@ -179,7 +180,7 @@ def _record(token_id: str, trust: TrustState, now_ms: int) -> TokenRecord:
 
 
 def _user(record: TokenRecord, by: NodeId = _NO_NODE, remote: str = "") -> Identity:
-    return Identity(_KIND_OF[record.role], f"token:{record.id}", record.id, by, remote)
+    return Identity(_KIND_OF[record.role], f"token:{record.id}", record.id, by, remote, record.app)
 
 
 def identify_by_ticket(
@@ -211,17 +212,31 @@ def identify_by_ticket(
     return _user(record, ticket.by, ticket.remote)
 
 
-def check_still_good(identity: Identity, role: Role, trust: TrustState, now_ms: int) -> None:
+def check_still_good(
+    identity: Identity, role: Role, trust: TrustState, now_ms: int, app_role: Role | None = None
+) -> None:
     """Whoever asked could ask again: what lasts may outlast its token, and would be worth as much.
     Raises Problem."""
     if identity.node_id:
         _check_not_removed(identity.node_id, trust)
     if identity.token_id:
-        authorise(_user(_record(identity.token_id, trust, now_ms)), role)
+        authorise(_user(_record(identity.token_id, trust, now_ms)), role, app_role)
 
 
-def authorise(identity: Identity, role: Role) -> None:
-    """The identity may use a route of this role. Raises Problem: 401 for nobody, 403 for others."""
+def authorise(identity: Identity, role: Role, app_role: Role | None = None) -> None:
+    """Check that the identity may use a route of this role. Raises Problem: 401 or 403.
+
+    A token of an application needs `app_role` instead, and is refused if that is None.
+    """
+    if identity.app:
+        if app_role is None:
+            raise Problem(
+                "forbidden",
+                f"{identity.actor} is limited to application {identity.app}, and this concerns the whole cluster",
+                hint="use a token that was created without --app",
+                actor=identity.actor,
+            )
+        role = app_role
     if identity.kind in MAY_USE[role]:
         return
     if identity.kind is CallerKind.NOBODY:
@@ -255,6 +270,7 @@ def identity_of(
     here: NodeId,
     trust: TrustState,
     now_ms: int,
+    app_role: Role | None = None,
 ) -> Identity:
     """The request's identity, which may use a route of this role. `here`: this node. Raises Problem."""
     if not access.tokens:
@@ -267,7 +283,7 @@ def identity_of(
         identity = identify_by_ticket(access, ticket, node, request, here, trust, now_ms)
     else:
         identity = identify(authorization_of(request), node, trust, now_ms)
-    authorise(identity, role)
+    authorise(identity, role, app_role)
     return identity
 
 

@@ -170,7 +170,13 @@ def answering(route: Route) -> Answer:
         trust = api.cluster.state().trust
         try:
             identity = identity_of(
-                api.access, route.role, request, api.cluster.node_id(), trust, api.now_ms()
+                api.access,
+                route.role,
+                request,
+                api.cluster.node_id(),
+                trust,
+                api.now_ms(),
+                route.app_role,
             )
         except Problem as problem:
             _check_caught_up(api, request, problem)

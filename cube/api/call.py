@@ -10,6 +10,7 @@ import contextlib
 import enum
 import hashlib
 import re
+from collections import deque
 from collections.abc import Awaitable, Callable, Mapping
 from typing import Any, Generic, TypeVar, TypeVarTuple
 
@@ -18,6 +19,7 @@ from aiohttp import ClientSession, web
 
 import cube
 from cube.api import audit
+from cube.api.app_scope import role_for_apps, view_for
 from cube.api.auth import Access, Identity, Role, check_node, check_still_good
 from cube.api.browsers import NodePages
 from cube.api.errors import Problem, did_you_mean, refused
@@ -44,6 +46,7 @@ from cube.ports.sharing import ImageSharing
 
 JSON = "application/json"
 SLOTS_AT_ONCE = 4_000  # slots and tasks of a job that are looked at on the loop: some 20 ms
+SENT_BLOBS_MAX = 10_000  # five images of the largest kind
 T = TypeVar("T")
 What = TypeVarTuple("What")
 View = TypeVar("View")
@@ -130,6 +133,11 @@ class Route(msgspec.Struct, frozen=True):
                 return self.query
 
     @property
+    def app_role(self) -> Role | None:
+        """Return the role that an application's token needs, or None if the route is closed to it."""
+        return role_for_apps(self.method, self.path, self.role)
+
+    @property
     def may_lack_body(self) -> bool:
         """It is a POST, and every key of its JSON has a default."""
         if self.method != "POST" or not hasattr(self.body, "__struct_fields__"):
@@ -164,6 +172,8 @@ class Api:
         self.blobs = blobs  # None: this node stores no images
         self.sharing = sharing  # None: of public registries it shares none
         self.uploads: set[str] = set()  # of blobs, to which somebody sends right now
+        # Application and digest of the latest uploads, which no image may have yet.
+        self.sent_blobs: deque[tuple[str, str]] = deque(maxlen=SENT_BLOBS_MAX)
         self.cluster = cluster
         self.peers = peers
         self.tokens = tokens
@@ -212,15 +222,37 @@ class Api:
 class Call:
     """One request. `state` is what the answer speaks of; its index goes out as X-Cube-Index."""
 
-    __slots__ = ("api", "identity", "query", "request", "route", "state")
+    __slots__ = ("_state", "_view", "api", "identity", "query", "request", "route")
 
     def __init__(self, api: Api, route: Route, request: web.Request, identity: Identity) -> None:
         self.api = api
         self.identity = identity
         self.route = route
         self.request = request
-        self.state: ClusterState = api.cluster.state()
+        self._state = api.cluster.state()
+        self._view: ClusterState | None = None
         self.query: Mapping[str, str] = _query(request, route)
+
+    @property
+    def state(self) -> ClusterState:
+        """Return the state that the caller may see: all of it, or one application's part."""
+        if not self.identity.app:
+            return self._state
+        if self._view is None:
+            self._view = view_for(self._state, self.identity.app)
+        return self._view
+
+    @state.setter
+    def state(self, state: ClusterState) -> None:
+        self._state, self._view = state, None
+
+    def may_read_blob(self, digest: str) -> bool:
+        """Return whether the blob is in an image that the caller sees, or its application has sent it."""
+        app = self.identity.app
+        if not app or (app, digest) in self.api.sent_blobs:
+            return True
+        images = (one for each in self.state.repositories.values() for one in each.images)
+        return any(blob.digest == digest for image in images for blob in image.blobs)
 
     def path(self, name: str) -> str:
         return self.request.match_info[name]
@@ -305,7 +337,9 @@ class Call:
         trust = self.api.cluster.state().trust
         if self.identity.node_id:
             check_node(self.api.access, self.request)
-        check_still_good(self.identity, self.route.role, trust, self.api.now_ms())
+        check_still_good(
+            self.identity, self.route.role, trust, self.api.now_ms(), self.route.app_role
+        )
 
     async def propose(self, body: Body, data: bytes = b"") -> Proposed:
         """The command is committed and applied here, and `state` has it. `data` is what the user

@@ -70,6 +70,7 @@ _REFUSALS: Mapping[RejectReason, str] = {
     RejectReason.INVALID: "invalid",
     RejectReason.LIMIT: "limit",
     RejectReason.STALE_TERM: "unavailable",
+    RejectReason.FORBIDDEN: "forbidden",
     RejectReason.INTERNAL: "internal",
 }
 

@@ -11,6 +11,7 @@ from cube.api.auth import Role
 from cube.api.call import Answer, Kind, Route
 from cube.api.handlers import (
     acme_challenge,
+    apps,
     book,
     cluster,
     cluster_keys,
@@ -202,6 +203,8 @@ _NODES = (
 )  # fmt: skip
 
 _TRUST = (
+    _route("GET", "/v1/apps", _VIEWER, _PAGE, apps.list_apps),
+    _route("POST", "/v1/apps/{name}", _OPERATOR, _WRITE, apps.change_app, body=apps.AppBody),
     _route("GET", "/v1/tokens", _OPERATOR, _PAGE, tokens.list_tokens),
     _route(
         "POST", "/v1/tokens", _OPERATOR, _WRITE, tokens.create_token, body=tokens.TokenBody,

@@ -242,6 +242,12 @@ EXAMPLES: dict[str, str] = {
         """,
     "config versions": "cube config versions app.toml",
     "config rm": "cube config rm app.toml",
+    "app": "cube app grant shop site=shop.example.com",
+    "app ls": "cube app ls",
+    "app grant": "cube app grant shop site=shop.example.com port=8080",
+    "app revoke": "cube app revoke shop port=8080",
+    "app assign": "cube app assign shop secret=db_password",
+    "app release": "cube app release shop secret=db_password",
     "token": """
         cube token create --role deployer --description "pipeline of shop"
         cube token ls

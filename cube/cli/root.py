@@ -45,6 +45,7 @@ COMMANDS: dict[str, tuple[str, str]] = {
     "raft": ("raft", "The replicated log: members, transfer, snapshot."),
     "secret": ("secret_and_config", "Secrets of jobs: set, ls, show, rm."),
     "config": ("secret_and_config", "Configs of jobs: set, ls, show, versions, rm."),
+    "app": ("app", "Applications: ls, grant, revoke, assign, release."),
     "token": ("token", "Tokens for the API: create, ls, rm."),
     "cluster": (
         "cluster",

@@ -26,6 +26,7 @@ from cube.model.views.access import (
     TokenView,
 )
 from cube.model.views.answers import Page
+from cube.model.views.apps import AppView
 from cube.model.views.cluster import (
     CaView,
     KeyRotation,
@@ -103,9 +104,20 @@ class Client(BaseClient):
     def tokens(self) -> list[TokenView]:
         return self._all("/v1/tokens", Page[TokenView])
 
-    def create_token(self, role: str, lifetime: str | None, description: str) -> TokenMade:
+    def create_token(
+        self, role: str, lifetime: str | None, description: str, app: str = ""
+    ) -> TokenMade:
         body = {"role": role, "lifetime": lifetime, "description": description}
+        if app:  # older agents refuse the key
+            body["app"] = app
         return self._write_json("POST", "/v1/tokens", TokenMade, body)
+
+    def apps(self) -> list[AppView]:
+        return self._all("/v1/apps", Page[AppView])
+
+    def change_app(self, app: str, action: str, names: tuple[str, ...]) -> AppView:
+        body = {"action": action, "names": names}
+        return self._write_json("POST", f"/v1/apps/{_part(app)}", AppView, body)
 
     def remove_token(self, id_: str) -> TokenChanged:
         return self._write("DELETE", f"/v1/tokens/{_part(id_)}", TokenChanged)

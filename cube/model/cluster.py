@@ -11,6 +11,7 @@ from collections.abc import Collection, Iterator
 import immutables
 import msgspec
 
+from cube.model.apps import App
 from cube.model.certificates import CertificateSettings, Challenge, SiteCertificate
 from cube.model.cronrun import CronState
 from cube.model.deployment import Deployment
@@ -315,6 +316,7 @@ class ClusterState(msgspec.Struct, frozen=True, kw_only=True):
     certificates: immutables.Map[str, SiteCertificate] = immutables.Map()  # by host name
     acme_challenges: immutables.Map[str, Challenge] = immutables.Map()  # by token; some may be over
     repositories: immutables.Map[str, Repository] = immutables.Map()  # by name: images of its own
+    apps: dict[str, App] = {}  # by name, sorted
     outcomes: immutables.Map[CommandId, RememberedOutcome] = immutables.Map()
     outcome_first: int = 0  # sequence of the oldest remembered
     outcome_next: int = 0

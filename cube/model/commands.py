@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import msgspec
 
+from cube.model.apps import ChangeApp
 from cube.model.audit import AuditNote
 from cube.model.certificates import CertificateSettings, SiteCertificate
 from cube.model.cluster import ClusterSettings, NodeFacts
@@ -374,6 +375,7 @@ class CreateToken(msgspec.Struct, frozen=True, tag="token_create"):
     lifetime_ms: int | None = None
     description: str = ""
     key: bytes = b""
+    app: str = ""
 
 
 class KeepTokenKey(msgspec.Struct, frozen=True, tag="token_keep_key"):
@@ -571,6 +573,7 @@ Body = (
     | ForgetCertificates
     | PushImage
     | RemoveImage
+    | ChangeApp
     | Noop
 )
 

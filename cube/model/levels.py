@@ -37,6 +37,12 @@ SINCE: dict[str, int] = {
     "RelocateVolume": 3,
     "StoredVersion.origin": 3,
     "Volume.lost_with": 3,
+    "App": 4,
+    "ChangeApp": 4,
+    "Snapshot.apps": 4,
+    "CreateToken.app": 4,
+    "RejectReason.FORBIDDEN": 4,
+    "TokenRecord.app": 4,
 }
 
 # What nodes say by themselves. Fields that are new are left out of it until the level has risen: if it were

@@ -18,6 +18,7 @@ class RejectReason(enum.StrEnum):
     INVALID = "invalid"  # could never be right (422)
     LIMIT = "limit"  # a bound of the cluster is reached (409)
     STALE_TERM = "stale_term"  # a leader's action that arrived under another leader
+    FORBIDDEN = "forbidden"  # the token or the application lacks the right (403)
     INTERNAL = "internal"  # a bug in apply; the state is unchanged
 
 

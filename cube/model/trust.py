@@ -69,6 +69,7 @@ class TokenRecord(msgspec.Struct, frozen=True, kw_only=True):
     expires_at_ms: int | None = None
     description: str = ""
     key: bytes = b""
+    app: str = ""  # limits the token to this application (cube.model.apps)
 
     def __repr__(self) -> str:
         return f"TokenRecord({self.id}, {self.role})"

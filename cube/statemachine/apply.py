@@ -11,6 +11,7 @@ from typing import assert_never
 import msgspec
 
 from cube.model import commands as c
+from cube.model.apps import ChangeApp
 from cube.model.cluster import OUTCOMES_MAX, ClusterSettings, ClusterState, RememberedOutcome
 from cube.model.events import Event
 from cube.model.outcome import Done, Outcome, Rejected, RejectReason
@@ -18,6 +19,7 @@ from cube.model.restarts import AnnounceRestart
 from cube.model.units import format_size
 from cube.model.volumes import RelocateVolume
 from cube.statemachine import (
+    apps,
     certificates,
     deployments,
     jobs,
@@ -69,9 +71,9 @@ def apply(state: ClusterState, entry: c.Entry) -> Step:
         state = timekeeping.corrected(state, entry, command.body)
         now_ms = state.now_ms
     draft = Draft(state, entry.index, entry.term, now_ms, command.actor)
-    outcome = _dispatch(draft, command.body)
+    outcome = apps.admit(draft, command.body) or _dispatch(draft, command.body)
     if not isinstance(outcome, Rejected) and not isinstance(command.body, c.ApplyPlan):
-        outcome = _specs_refusal(draft) or outcome
+        outcome = apps.check_job(draft, command.body) or _specs_refusal(draft) or outcome
     if isinstance(outcome, Rejected):
         events: tuple[Event, ...] = ()
         draft = Draft(state, entry.index, entry.term, now_ms)
@@ -131,6 +133,8 @@ def _dispatch(draft: Draft, body: c.Body) -> Outcome:
             return jointokens.change(draft, body)
         case c.CreateToken():
             return trust.create_token(draft, body)
+        case ChangeApp():
+            return apps.change(draft, body)
         case c.KeepTokenKey():
             return trust.keep_token_key(draft, body)
         case c.RemoveToken():

@@ -42,6 +42,7 @@ class Draft:
         self.level = state.level
         self.rebalance_since_ms = state.rebalance_since_ms
         self.trust = state.trust
+        self.apps = state.apps
         self.specs_bytes = state.specs_bytes
         self.specs_bytes_max = state.specs_bytes_max
         self._nodes = MapDraft(state.nodes)
@@ -408,6 +409,7 @@ class Draft:
             level=self.level,
             rebalance_since_ms=self.rebalance_since_ms,
             trust=self.trust,
+            apps=self.apps,
             specs_bytes=self.specs_bytes,
             specs_bytes_max=self.specs_bytes_max,
             index=self.index,

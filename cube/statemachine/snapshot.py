@@ -12,6 +12,7 @@ import immutables
 import msgspec
 
 from cube.model import codec
+from cube.model.apps import App
 from cube.model.certificates import Challenge, SiteCertificate
 from cube.model.cluster import (
     ClusterSettings,
@@ -50,6 +51,7 @@ class Snapshot(msgspec.Struct, frozen=True, kw_only=True):
     level: int = 1
     rebalance_since_ms: int = 0
     trust: TrustState = NO_TRUST
+    apps: dict[str, App] = {}
     specs_bytes_max: int = 0
     index: int
     term: int
@@ -97,6 +99,7 @@ def dump_slices(
         "level": state.level,
         "rebalance_since_ms": state.rebalance_since_ms,
         "trust": state.trust,
+        "apps": state.apps,
         "specs_bytes_max": state.specs_bytes_max,
         "index": state.index,
         "term": state.term,
@@ -170,6 +173,7 @@ def load(data: bytes) -> ClusterState:
         level=snapshot.level,
         rebalance_since_ms=snapshot.rebalance_since_ms,
         trust=snapshot.trust,
+        apps=snapshot.apps,
         specs_bytes_max=snapshot.specs_bytes_max,
         specs_bytes=sum(growth((), job.versions) for job in snapshot.jobs),
         index=snapshot.index,

@@ -23,7 +23,7 @@ from cube.model.trust import (
     GossipKey,
     TokenRecord,
 )
-from cube.statemachine import rotation
+from cube.statemachine import apps, rotation
 from cube.statemachine.actors import announce, change_trust
 from cube.statemachine.draft import Draft
 
@@ -99,10 +99,13 @@ def create_token(draft: Draft, body: c.CreateToken) -> Outcome:
         expires_at_ms=None if body.lifetime_ms is None else draft.now_ms + body.lifetime_ms,
         description=body.description,
         key=body.key,
+        app=body.app,
     )
     wrong = _wrong_token(token)
     if wrong:
         return _invalid(wrong)
+    if body.app and (refusal := apps.register(draft, body.app, body.role)):
+        return refusal
     change_trust(
         draft, "token_created", token.id, token.role, tokens={**draft.trust.tokens, token.id: token}
     )

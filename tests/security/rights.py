@@ -27,6 +27,7 @@ HEAD /v2/{name}/manifests/{reference}
 GET /v2/{name}/blobs/{digest}
 HEAD /v2/{name}/blobs/{digest}
 GET /v1/status
+GET /v1/apps
 GET /v1/cluster/ca
 GET /v1/events
 GET /v1/services
@@ -119,6 +120,7 @@ PUT /v1/nodes/{node}/labels
 DELETE /v1/nodes/{node}/volumes/{name}
 POST /v1/volumes/recover
 POST /v1/nodes/{node}/gc
+POST /v1/apps/{name}
 GET /v1/tokens
 POST /v1/tokens
 GET /v1/tokens/{name}

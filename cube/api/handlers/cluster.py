@@ -41,9 +41,8 @@ async def show_status(call: Call) -> Reply[StatusView]:
     nodes = call.api.nodes_by_member.of(call.state.nodes)
     status = cluster.log_status()
     silent = silent_voters(status, members, node.facts.member if node is not None else "")
-    view = render.status_view(
-        call.state, identity, nodes, status, members, cluster.warnings(), silent
-    )
+    warnings = () if call.identity.app else cluster.warnings()  # they name jobs and sites
+    view = render.status_view(call.state, identity, nodes, status, members, warnings, silent)
     return call.json(msgspec.structs.replace(view, caller=_caller(call)))
 
 

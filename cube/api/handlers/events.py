@@ -14,6 +14,7 @@ import msgspec
 from aiohttp import web
 
 from cube.api import query
+from cube.api.app_scope import shows_event
 from cube.api.call import Call
 from cube.api.errors import Problem
 from cube.api.render import name_of, rfc3339
@@ -116,7 +117,7 @@ async def _follow(
             cursor = (index, _ALL_OF_IT)
             await write(call, response, _event(None, "reset", b'{"index":%d}' % index))
             written_ms = clock.monotonic_ms()
-        for data in _pieces(cluster.state(), batch or [], cursor, topics):
+        for data in _pieces(cluster.state(), batch or [], cursor, topics, call.identity.app):
             await write(call, response, data)
             written_ms = clock.monotonic_ms()
         if batch:
@@ -132,7 +133,11 @@ async def _follow(
 
 
 def _pieces(
-    state: ClusterState, batch: list[AppliedEvents], cursor: Cursor, topics: frozenset[str]
+    state: ClusterState,
+    batch: list[AppliedEvents],
+    cursor: Cursor,
+    topics: frozenset[str],
+    app: str = "",
 ) -> Iterator[bytes]:
     """The batch as text of the stream, in pieces that are fit to be written. `state`: has the names."""
     piece = bytearray()
@@ -140,6 +145,8 @@ def _pieces(
         at, by = rfc3339(published.at_ms), name_of(state, published.actor)
         for number, event in enumerate(published.events):
             if (published.index, number) <= cursor or _topic(event) not in topics:
+                continue
+            if not shows_event(state, app, event):
                 continue
             data = {"index": published.index, "at": at, "actor": published.actor, "by": by}
             data |= msgspec.to_builtins(event)

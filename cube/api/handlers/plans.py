@@ -19,6 +19,7 @@ from cube.api.handlers import job_tags
 from cube.api.handlers.jobs import read_job
 from cube.api.lookup import find_node
 from cube.model import commands
+from cube.model.apps import App, NameKind
 from cube.model.cluster import ClusterState, Job, JobVersion
 from cube.model.dryrun import DryRun, GroupEffect, JobEffect, Move
 from cube.model.ids import JobId
@@ -60,6 +61,10 @@ async def plan_job(call: Call) -> Reply[JobPlanView]:
         same_images=same, tags=found.digests,
     )  # fmt: skip
     state = _with_stored(call.state, call.query.get("stored", ""))
+    if app := call.identity.app:  # a dry run has no actor, whose application would own a new job
+        known = state.apps[app]
+        owner = App((*known.owned, NameKind.JOB.of(spec.name)), known.granted)
+        state = msgspec.structs.replace(state, apps={app: owner})
     return await _foreseen(call, state, command, lambda found: _job_plan(state, spec, notes, found))
 
 

@@ -29,6 +29,7 @@ class TokenBody(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     role: TokenRole
     lifetime: Duration | None = None
     description: str = ""
+    app: str = ""  # limits the token to this application
 
 
 async def list_tokens(call: Call) -> Reply[Page[TokenView]]:
@@ -45,6 +46,7 @@ def _view(token: TokenRecord) -> TokenView:
         description=token.description,
         created_at=rfc3339(token.created_at_ms),
         expires_at=rfc3339(token.expires_at_ms),
+        app=token.app,
     )
 
 
@@ -68,6 +70,7 @@ async def create_token(call: Call) -> Reply[TokenMade]:
         lifetime_ms(body.lifetime),
         body.description,
         call.api.tokens.token_key(token.secret),
+        body.app,
     )
     proposed = await call.propose(command, data)
     made = call.state.trust.tokens.get(token.id)

@@ -2,8 +2,9 @@
 
 No more than a few pieces of any are in memory, however large it is and whoever waits for whom.
 
-Blobs belong to no repository: whoever may read one may read all, and a layer that the cluster has is
-never sent again. Cost: HEAD finds a blob in a repository that never had it, which the specification
+Blobs belong to no repository: a layer that the cluster has is never sent again, except by a token of an
+application, which reads only the blobs of its own images (Call.may_read_blob).
+Cost: HEAD finds a blob in a repository that never had it, which the specification
 allows.
 """
 
@@ -39,8 +40,10 @@ _CHUNK = re.compile(r"(\d{1,18})-(\d{1,18})")
 
 
 async def show_blob(call: Call) -> web.StreamResponse:
-    """GET and HEAD /v2/{name}/blobs/{digest}. Whoever may read one repository may read all of them."""
+    """GET and HEAD /v2/{name}/blobs/{digest}."""
     name, digest, blobs = name_of(call), check_digest(call.path("digest")), blobs_of(call)
+    if not call.may_read_blob(digest):
+        raise Refusal("BLOB_UNKNOWN", f"this cluster has no blob {digest}")
     found = await blobs.find(digest)
     sharing = sharing_of(call)
     if found is None and sharing is not None and await sharing.blob(name, digest):
@@ -158,7 +161,7 @@ async def begin_upload(call: Call) -> web.StreamResponse:
         raise Refusal("DIGEST_INVALID", f"unsupported digest algorithm: {algorithm[:30]!r}")
     if "mount" in asked:
         mounted = check_digest(asked["mount"])
-        if await blobs.find(mounted) is not None:  # in whichever repository: they share all blobs
+        if call.may_read_blob(mounted) and await blobs.find(mounted) is not None:
             return _made(name, mounted)
     if "digest" not in asked or not call.request.can_read_body:
         return _begun(name, await blobs.begin(), 0, 202)
@@ -261,6 +264,8 @@ async def _append(call: Call, upload: str) -> int:
 async def _finish(call: Call, upload: str, name: str, digest: str) -> web.StreamResponse:
     if not await blobs_of(call).finish(upload, digest):
         raise Refusal("DIGEST_INVALID", f"what was sent is not {digest}")
+    if call.identity.app:
+        call.api.sent_blobs.append((call.identity.app, digest))
     return _made(name, digest)
 
 

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
+
 from aiohttp import web
 
 from cube.api.bodies import media_type, read_body
@@ -42,7 +44,7 @@ async def put_manifest(call: Call) -> web.StreamResponse:
     if not is_tag and reference != digest:
         raise Refusal("DIGEST_INVALID", f"what was sent is {digest}, not {reference}")
     manifest = _parsed(data, media_type(call))
-    parts = _Parts(blobs)
+    parts = _Parts(blobs, call.may_read_blob)
     await parts.add(manifest)
     parts.keep(Blob(digest, len(data)))
     await blobs.put(data)
@@ -95,7 +97,8 @@ def _warning(secured: Secured) -> dict[str, str]:
 class _Parts:
     """All blobs below a manifest, each once, and the platforms that it is for."""
 
-    def __init__(self, blobs: ClusterBlobs) -> None:
+    def __init__(self, blobs: ClusterBlobs, may_read: Callable[[str], bool]) -> None:
+        self._may_read = may_read
         self._blobs = blobs
         self.found: dict[str, Blob] = {}
         self.platforms: set[str] = set()
@@ -141,7 +144,7 @@ class _Parts:
         """False: others have it, as they have what may not be passed on. Raises Refusal."""
         if one.digest in self.found:
             return True
-        found = await self._blobs.find(one.digest)
+        found = await self._blobs.find(one.digest) if self._may_read(one.digest) else None
         if found is None:
             if one.urls:
                 return False

@@ -23,10 +23,15 @@ def token() -> None:
 )  # fmt: skip
 @click.option("--lifetime", metavar="TIME", help="Lifetime, such as 12h (default: never expires).")
 @click.option("--description", default="", help="Description, shown in lists.")
-def token_create(settings: Settings, role: str, lifetime: str | None, description: str) -> None:
+@click.option("--app", metavar="APP", help="Limit the token to this application.")
+def token_create(
+    settings: Settings, role: str, lifetime: str | None, description: str, app: str | None
+) -> None:
     """Create a token and print it. It is shown only once."""
+    if app == "":  # an unset variable must not yield a token for the whole cluster
+        raise click.UsageError("--app needs the name of an application")
     made = settings.client.create_token(
-        role, None if lifetime == "never" else lifetime, description
+        role, None if lifetime == "never" else lifetime, description, app or ""
     )
     answer(settings, made)
     if settings.output == "json":
@@ -46,7 +51,14 @@ def token_ls(settings: Settings) -> None:
     if tokens is None:
         return
     rows = [
-        [t.id, t.role, t.created_at or "–", t.expires_at or "never", t.description] for t in tokens
+        [
+            t.id,
+            f"{t.role} of {t.app}" if t.app else t.role,
+            t.created_at or "–",
+            t.expires_at or "never",
+            t.description,
+        ]
+        for t in tokens
     ]
     table(["ID", "ROLE", "CREATED", "EXPIRES", "DESCRIPTION"], rows)
 

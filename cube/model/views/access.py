@@ -13,6 +13,7 @@ class TokenView(msgspec.Struct, frozen=True, kw_only=True):
     description: str
     created_at: str | None
     expires_at: str | None
+    app: str = ""
 
 
 class TokenMade(msgspec.Struct, frozen=True, kw_only=True):

@@ -60,7 +60,7 @@ ASKS = {
 # Why a command need not ask → the commands.
 DOES_NOT_ASK = {
     "it only reads": """
-        completion, config ls, config show, config versions, context ls, context show,
+        app ls, completion, config ls, config show, config versions, context ls, context show,
         cluster join-token ls, deployment ls, deployment show, deployment watch, events, image ls,
         image show, job convert, job init,
         job ls, job runs, job show, job validate, job versions, logs, node, node ls, node show, plan, ps,
@@ -77,6 +77,7 @@ DOES_NOT_ASK = {
     "its only purpose is to stop, move or signal tasks, and their job and volumes stay": """
         rebalance, stop, task restart, task signal, task stop""",
     "another command undoes it": """
+        app assign, app grant, app release, app revoke,
         cluster join-token rm, cluster settings, context use, deployment pause, deployment resume,
         node cordon, node label, node uncordon, node undrain, raft transfer, start""",
     "it removes only caches and keys that Cube replaces by itself": "cluster rotate-keys, node gc",
@@ -104,7 +105,7 @@ DESTRUCTIVE_ROUTES = {
 # Routes behind the commands of DOES_NOT_ASK.
 HARMLESS_ROUTES = """
     DELETE /v1/cluster/join-tokens/{name}, DELETE /v1/tasks/{task}, POST /v1/cluster/join-tokens,
-    POST /v1/cluster/rotate-keys, POST /v1/configs, POST /v1/deployments/{deployment}/fail,
+    POST /v1/apps/{name}, POST /v1/cluster/rotate-keys, POST /v1/configs, POST /v1/deployments/{deployment}/fail,
     POST /v1/deployments/{deployment}/pause, POST /v1/deployments/{deployment}/promote,
     POST /v1/deployments/{deployment}/resume, POST /v1/jobs/plan, POST /v1/jobs/validate,
     POST /v1/jobs/{job}/restart, POST /v1/jobs/{job}/run,

@@ -1,0 +1,45 @@
+"""`cube app`: what the tokens and jobs of an application may use."""
+
+from __future__ import annotations
+
+import click
+
+from cube.cli.context import Settings, command, group
+from cube.cli.output import answer, listing, note, table
+
+_ACTIONS = {
+    "grant": ("Let an application's jobs use sites, ports, secrets and more.", "may use"),
+    "revoke": ("Take back a grant. Running tasks are not stopped.", "is no longer granted"),
+    "assign": ("Make an application the owner of jobs, secrets and more.", "owns"),
+    "release": ("End an application's ownership. Nothing is deleted.", "no longer owns"),
+}
+
+
+@group("app")
+def app() -> None:
+    """Manage applications. A token created with --app works only in its application."""
+
+
+@command("ls")
+def app_ls(settings: Settings) -> None:
+    """List applications, with what they own and what they were granted."""
+    client = settings.client
+    apps = listing(settings, client, "/v1/apps", client.apps, "name")
+    if apps is not None:
+        rows = [[a.name, " ".join(a.owned) or "–", " ".join(a.granted) or "–"] for a in apps]
+        table(["NAME", "OWNS", "GRANTED"], rows)
+
+
+def _change(action: str, summary: str, result: str) -> click.Command:
+    @click.argument("name", metavar="APP")
+    @click.argument("names", metavar="KIND=NAME...", nargs=-1, required=True)
+    def change(settings: Settings, name: str, names: tuple[str, ...]) -> None:
+        answer(settings, settings.client.change_app(name, action, names))
+        note(f"application {name} {result} {' '.join(names)}")
+
+    change.__doc__ = summary
+    return command(action)(change)
+
+
+for item in (app_ls, *(_change(action, *texts) for action, texts in _ACTIONS.items())):
+    app.add_command(item)

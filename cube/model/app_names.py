@@ -1,0 +1,73 @@
+"""Everything outside its own tasks that a job spec refers to, as names of cube.model.apps.
+
+tests/unit/statemachine/test_apps.py fails when a spec gets a field that is neither read here nor listed
+there as harmless.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterator
+
+from cube.model.allowed import asks
+from cube.model.apps import NameKind
+from cube.model.ingress import sites_of
+from cube.model.repository import split_own
+from cube.model.servicename import split
+from cube.model.spec import DriverName, GroupSpec, JobSpec, MountType, Protocol
+from cube.model.stored import refs_of
+
+PRIORITY_MAX = 50  # the default; a higher priority preempts the tasks of other jobs
+_IMAGE_ID = re.compile(r"sha256:[0-9a-f]+|[0-9a-f]{4,64}")
+
+
+def names_in(spec: JobSpec) -> list[str]:
+    """Return the names that the spec refers to, sorted.
+
+    The result includes the job's own name, and every image that could be one of the cluster's.
+    """
+    names = {NameKind.JOB.of(spec.name)}
+    names.update(NameKind(ref.kind.value).of(ref.name) for ref in refs_of(spec))
+    names.update(NameKind.SITE.of(str(site)) for site in sites_of(spec))
+    if spec.priority > PRIORITY_MAX:
+        names.add(NameKind.ALLOW.of("priority"))
+    for group in spec.groups.values():
+        names.update(_neighbours(spec.name, group), _on_host(group), _image(group.image))
+    return sorted(names)
+
+
+def _neighbours(job: str, group: GroupSpec) -> Iterator[str]:
+    yield from map(NameKind.NETWORK.of, group.networks or (job,))
+    for dependency in group.depends_on:
+        yield NameKind.JOB.of(dependency.rpartition("/")[0] or job)
+    for service in group.env_services.values():
+        yield NameKind.JOB.of(split(service, job)[0])
+
+
+def _on_host(group: GroupSpec) -> Iterator[str]:
+    for mount in group.mounts:
+        if mount.type is MountType.VOLUME:
+            yield NameKind.VOLUME.of(mount.source)
+    for port in group.ports.values():
+        suffix = "/udp" if port.protocol is Protocol.UDP else ""
+        yield from (NameKind.PORT.of(f"{one}{suffix}") for one in (port.host, port.publish) if one)
+    yield from map(NameKind.ALLOW.of, asks(group.docker, group.mounts))
+    if group.driver is DriverName.PROCESS:
+        yield NameKind.ALLOW.of("process")
+    if group.docker.network_mode in ("bridge", "default"):
+        yield NameKind.ALLOW.of("bridge")
+    if group.docker.labels:  # programs such as Traefik take orders from labels
+        yield NameKind.ALLOW.of("labels")
+
+
+def _image(image: str) -> Iterator[str]:
+    host, slash, _ = image.partition("/")
+    if slash and ":" in host:
+        # Every node serves all of the cluster's images on a loopback port, and any host name can
+        # resolve to loopback.
+        yield NameKind.REGISTRY.of(host)
+    elif _IMAGE_ID.fullmatch(image):
+        yield NameKind.REGISTRY.of("local")  # an id selects any image that the engine has
+    own = split_own(image) if image else None
+    if own is not None:
+        yield NameKind.IMAGE.of(own[0])

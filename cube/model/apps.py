@@ -1,0 +1,119 @@
+"""Applications: which names belong to which application, and what each has been granted.
+
+A name is written `KIND=VALUE`, such as `secret=smtp`, in the state, in the API and on the command line.
+Ownership belongs to the name and outlives the object. So the volumes, events and logs of a removed job
+do not pass to another application that picks the same name.
+"""
+
+from __future__ import annotations
+
+import enum
+import re
+
+import msgspec
+
+from cube.model.allowed import ALLOW_WORDS
+
+APPS_MAX = 500
+NAMES_PER_APP_MAX = 1_000  # owned, and as many granted: they are in every snapshot
+VALUE_CHARS_MAX = 300  # a host name with a short path
+APP_ACCEPTED = "up to 40 lower-case letters, digits and hyphens, and not cube or cube-…"
+# Words for `allow=` that only applications need. Nodes allow these to every other job.
+APP_ALLOW_WORDS = ("bridge", "labels", "priority", "process")
+_APP = re.compile(r"[a-z0-9]([a-z0-9-]{0,38}[a-z0-9])?")
+_PORT = re.compile(r"[1-9][0-9]{0,4}(/udp)?")
+
+
+class NameKind(enum.StrEnum):
+    JOB = "job"
+    SECRET = "secret"
+    CONFIG = "config"
+    VOLUME = "volume"
+    NETWORK = "network"
+    IMAGE = "image"
+    SITE = "site"
+    PORT = "port"
+    REGISTRY = "registry"
+    ALLOW = "allow"
+
+    def of(self, value: str) -> str:
+        """Return the name of this kind with the given value."""
+        return f"{self.value}={value}"
+
+
+# The other kinds can only be granted.
+OWNABLE = (
+    NameKind.JOB,
+    NameKind.SECRET,
+    NameKind.CONFIG,
+    NameKind.VOLUME,
+    NameKind.NETWORK,
+    NameKind.IMAGE,
+)
+
+
+class AppAction(enum.StrEnum):
+    GRANT = "grant"
+    REVOKE = "revoke"
+    ASSIGN = "assign"
+    RELEASE = "release"
+
+
+class ChangeApp(msgspec.Struct, frozen=True, tag="app"):
+    """Grant or revoke the use of names, or give or take away their ownership."""
+
+    app: str
+    action: AppAction
+    names: tuple[str, ...]
+
+
+class App(msgspec.Struct, frozen=True):
+    """The names that an application may change, and those that its jobs may only use. Both are sorted."""
+
+    owned: tuple[str, ...] = ()
+    granted: tuple[str, ...] = ()
+
+    def may_use(self, name: str) -> bool:
+        """Return whether a job of the application may name it. A granted host includes its paths."""
+        host = name.partition("/")[0] if name.startswith(NameKind.SITE.of("")) else name
+        return name in self.owned or name in self.granted or host in self.granted
+
+
+def owner_of(apps: dict[str, App], name: str) -> str:
+    """Return the application that owns the name, or an empty string."""
+    return next((app for app, record in apps.items() if name in record.owned), "")
+
+
+def split_name(name: str) -> tuple[NameKind, str]:
+    """Split a valid name into its kind and value."""
+    kind, _, value = name.partition("=")
+    return NameKind(kind), value
+
+
+def is_app(app: str) -> bool:
+    """Return whether an application can have this name. Cube's own jobs begin with `cube-`."""
+    return _APP.fullmatch(app) is not None and app.partition("-")[0] != "cube"
+
+
+def has_prefix(app: str, name: str) -> bool:
+    """Return whether the name's value is the application's name, or begins with it and a separator."""
+    kind, value = split_name(name)
+    # Cube's own secrets, such as cert/HOST, have a slash.
+    separators = "_.-/" if kind is NameKind.IMAGE else "_.-"
+    return value == app or value.startswith(tuple(app + one for one in separators))
+
+
+def name_error(name: str, action: AppAction) -> str:
+    """Return why the action cannot take this name, or an empty string."""
+    kinds = OWNABLE if action in (AppAction.ASSIGN, AppAction.RELEASE) else tuple(NameKind)
+    kind, _, value = name.partition("=")
+    if kind not in kinds or not re.fullmatch(rf"[!-~]{{1,{VALUE_CHARS_MAX}}}", value):
+        return f"write KIND=NAME, where KIND is one of {', '.join(kinds)}"
+    words = sorted({*ALLOW_WORDS, *APP_ALLOW_WORDS} - {"volumes"})
+    if kind == NameKind.ALLOW and value not in words:
+        return f"allow takes one of {', '.join(words)}"
+    if kind == NameKind.PORT and not _PORT.fullmatch(value):
+        return "write port=8080 or port=8080/udp"
+    if kind == NameKind.JOB and value.startswith("cube-"):
+        return "jobs named cube-… belong to the cluster"
+    return ""

@@ -1,0 +1,13 @@
+"""Applications, as the API shows them."""
+
+from __future__ import annotations
+
+import msgspec
+
+
+class AppView(msgspec.Struct, frozen=True):
+    """An application with the names that it owns and those that it was granted, as KIND=NAME."""
+
+    name: str
+    owned: tuple[str, ...]
+    granted: tuple[str, ...]

@@ -1,0 +1,238 @@
+"""The rule for applications.
+
+A token of an application may change only names that the application owns. A job of an application may
+refer only to names that the application owns or was granted, regardless of who submits it. An unused
+name that begins with the application's name becomes the application's at first use.
+
+`admit` runs before a command and `check_job` after it. Both may record new owners in the draft, which
+is discarded if the command is refused.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+
+import msgspec
+
+from cube.model import commands as c
+from cube.model.app_names import names_in
+from cube.model.apps import (
+    APP_ACCEPTED,
+    APPS_MAX,
+    NAMES_PER_APP_MAX,
+    OWNABLE,
+    App,
+    AppAction,
+    ChangeApp,
+    NameKind,
+    has_prefix,
+    is_app,
+    name_error,
+    owner_of,
+    split_name,
+)
+from cube.model.cluster import ClusterState, Job
+from cube.model.levels import OWNERSHIP
+from cube.model.outcome import Done, Outcome, Rejected, RejectReason
+from cube.model.trust import TokenRole
+from cube.model.units import listed
+from cube.statemachine.actors import announce
+from cube.statemachine.draft import Draft
+
+NAMED_MAX = 5  # names in a message
+# These start tasks of a job, so its spec must be permitted. A job can always be stopped and deleted.
+_Starting = c.ScaleJob | c.RestartJob | c.RollBackJob | c.StartJob | c.TriggerJob
+
+
+def admit(draft: Draft, body: c.Body) -> Rejected | None:
+    """Refuse a command that its actor's token may not give."""
+    kind, _, token_id = draft.actor.partition(":")
+    # Records of what has already happened must reach the log even if the token is gone.
+    if draft.level < OWNERSHIP or kind != "token" or isinstance(body, c.NoteExec | c.Noop):
+        return None
+    token = draft.trust.tokens.get(token_id)
+    if token is None:
+        return _forbidden("the token was removed before the change was applied")
+    if not token.app:
+        return None
+    names = _changed_names(draft, body) if token.role is TokenRole.DEPLOYER else None
+    if names is None:
+        return _forbidden(f"this token of application {token.app} may not make this change")
+    owned = draft.apps.get(token.app, App()).owned
+    wanted = [name for name in names if name not in owned]
+    is_creating = isinstance(body, c.SubmitJob | c.StoreVersion | c.PushImage)
+    free = free_names(draft.base, token.app, wanted) if is_creating else []
+    if foreign := [name for name in wanted if name not in free]:
+        return _forbidden(not_owned(token.app, foreign[0]))
+    return _own(draft, token.app, free)
+
+
+def not_owned(app: str, name: str) -> str:
+    """Word the refusal of a foreign name, without revealing its owner."""
+    return (
+        f"{name} does not belong to application {app}; use a free name that begins with {app}-, "
+        f"or ask an operator to run `cube app assign {app} {name}`"
+    )
+
+
+def _changed_names(draft: Draft, body: c.Body) -> list[str] | None:
+    """Return the names that a command changes, or None if applications may not give the command."""
+    if isinstance(body, _Starting | c.SteerDeployment | c.StopJob | c.DeleteJob):
+        return [NameKind.JOB.of(body.job)]
+    match body:
+        case c.SubmitJob():
+            return [NameKind.JOB.of(body.spec.name)]
+        case c.RestartTask() | c.StopTask():
+            task = draft.base.tasks.get(body.task_id)
+            job = None if task is None else draft.job(task.job_id)
+            return None if job is None else [NameKind.JOB.of(job.name)]
+        case c.StoreVersion():
+            excepted = [NameKind.JOB.of(body.except_job)] if body.except_job else []
+            return [NameKind(body.kind.value).of(body.name), *excepted]
+        case c.RemoveStored():
+            return [NameKind(body.kind.value).of(body.name)]
+        case c.PushImage() | c.RemoveImage():
+            return [NameKind.IMAGE.of(body.repository)]
+        case _:
+            return None
+
+
+def check_job(draft: Draft, body: c.Body) -> Rejected | None:
+    """Refuse a command that has left a job with a spec that its application may not have."""
+    if not draft.apps or not isinstance(body, _Starting | c.SubmitJob):
+        return None
+    job = draft.job_named(body.spec.name if isinstance(body, c.SubmitJob) else body.job)
+    return None if job is None else _check_spec(draft, job)
+
+
+def _check_spec(draft: Draft, job: Job) -> Rejected | None:
+    app = owner_of(draft.apps, NameKind.JOB.of(job.name))
+    names = [name for name in names_in(job.spec) if not _is_public_image(draft, name)]
+    if not app:
+        return _check_unowned(draft, job, names)
+    wanted = [name for name in names if not draft.apps[app].may_use(name)]
+    free = free_names(draft.base, app, wanted, job.name)
+    if missing := [name for name in wanted if name not in free]:
+        return _forbidden(
+            f"application {app} may not use {listed(missing, NAMED_MAX)}; an operator can allow it "
+            f"with `cube app grant {app} {' '.join(missing[:NAMED_MAX])}`"
+        )
+    return _own(draft, app, free)
+
+
+def _is_public_image(draft: Draft, name: str) -> bool:
+    kind, value = split_name(name)
+    return kind is NameKind.IMAGE and draft.repositories.get(value) is None
+
+
+def _check_unowned(draft: Draft, job: Job, names: list[str]) -> Rejected | None:
+    """Keep a job outside all applications from using an application's image or network by accident."""
+    for name in names:
+        is_implicit = name == NameKind.NETWORK.of(job.name) or split_name(name)[0] is NameKind.IMAGE
+        if is_implicit and (app := owner_of(draft.apps, name)):
+            return _forbidden(
+                f"{name} belongs to application {app}, and job {job.name} does not; use another "
+                f"name (docker.io/… for a public image), or run `cube app assign {app} job={job.name}`"
+            )
+    return None
+
+
+def free_names(state: ClusterState, app: str, names: Iterable[str], job: str = "") -> list[str]:
+    """Return those of the names that the application may take.
+
+    References by the application's own jobs, and by `job`, do not make a name taken.
+    """
+    candidates = [name for name in names if _is_reserved_for(state, app, name)]
+    if not candidates:
+        return []
+    own = {*state.apps.get(app, App()).owned, NameKind.JOB.of(job)}
+    taken = {NameKind.IMAGE.of(name) for name in state.repositories}
+    taken.update(NameKind(one.kind.value).of(one.name) for one in state.stored.values())
+    for other, record in state.apps.items():
+        taken.update(record.owned, record.granted if other != app else ())
+    for one in state.jobs.values():
+        if NameKind.JOB.of(one.name) not in own:
+            taken.update(name for entry in one.versions for name in names_in(entry.spec))
+    for volumes in state.volumes.values():
+        for volume in volumes.values():
+            if NameKind.JOB.of(volume.job) not in own:
+                taken.update((NameKind.VOLUME.of(volume.name), NameKind.JOB.of(volume.job)))
+    return [name for name in candidates if name not in taken]
+
+
+def _is_reserved_for(state: ClusterState, app: str, name: str) -> bool:
+    """Return whether `app` is the longest application name that the name begins with."""
+    kind, value = split_name(name)
+    if kind not in OWNABLE or not has_prefix(app, name) or name_error(name, AppAction.ASSIGN):
+        return False
+    if kind is NameKind.IMAGE and "/" in value and "." in value.partition("/")[0]:
+        return False  # shop.example.com/web is an image of that registry
+    return not any(len(other) > len(app) and has_prefix(other, name) for other in state.apps)
+
+
+def _own(draft: Draft, app: str, names: list[str]) -> Rejected | None:
+    if not names:
+        return None
+    record = draft.apps.get(app, App())
+    return _put(draft, app, App(tuple(sorted({*record.owned, *names})), record.granted))
+
+
+def _put(draft: Draft, app: str, record: App) -> Rejected | None:
+    if not is_app(app):
+        return Rejected(RejectReason.INVALID, f"the name of an application has {APP_ACCEPTED}")
+    if app not in draft.apps and len(draft.apps) >= APPS_MAX:
+        return Rejected(RejectReason.LIMIT, f"the cluster has {APPS_MAX} applications, its limit")
+    if max(len(record.owned), len(record.granted)) > NAMES_PER_APP_MAX:
+        return Rejected(
+            RejectReason.LIMIT,
+            f"application {app} would have more than {NAMES_PER_APP_MAX} names; an operator can "
+            "drop unused names with `cube app release` and `cube app revoke`",
+        )
+    draft.apps = dict(sorted({**draft.apps, app: record}.items()))
+    return None
+
+
+def register(draft: Draft, app: str, role: TokenRole) -> Rejected | None:
+    """Record the application of a new token, which reserves the names that begin with it."""
+    if role is TokenRole.OPERATOR:
+        return Rejected(
+            RejectReason.INVALID,
+            "an operator's token cannot be limited to an application; use the role deployer or viewer",
+        )
+    return _put(draft, app, draft.apps.get(app, App()))
+
+
+def change(draft: Draft, body: ChangeApp) -> Outcome:
+    """Apply an operator's change to an application. Running tasks are not affected."""
+    for name in body.names:
+        if error := name_error(name, body.action):
+            return Rejected(RejectReason.INVALID, f"{name[:80]!r}: {error}")
+        owner = owner_of(draft.apps, name)
+        if body.action is AppAction.ASSIGN and owner not in ("", body.app):
+            return Rejected(
+                RejectReason.REFUSED,
+                f"{name} belongs to application {owner}; run `cube app release {owner} {name}` first",
+            )
+    before = draft.apps.get(body.app, App())
+    field = "owned" if body.action in (AppAction.ASSIGN, AppAction.RELEASE) else "granted"
+    present, given = set(getattr(before, field)), set(body.names)
+    is_adding = body.action in (AppAction.ASSIGN, AppAction.GRANT)
+    if not is_adding and (absent := sorted(given - present)):
+        return Rejected(
+            RejectReason.NOT_FOUND, f"{absent[0]} is not among the names {field} in {body.app}"
+        )
+    names = tuple(sorted(present | given if is_adding else present - given))
+    after = msgspec.structs.replace(before, **{field: names})
+    if after == before:
+        return Done(changed=False)
+    refusal = _put(draft, body.app, after)
+    for kind, value in map(split_name, sorted(given)):
+        if body.action is AppAction.ASSIGN and kind is NameKind.JOB:
+            job = draft.job_named(value)
+            refusal = refusal or (None if job is None else _check_spec(draft, job))
+    announce(draft, "app", body.app)
+    return refusal or Done()
+
+
+def _forbidden(message: str) -> Rejected:
+    return Rejected(RejectReason.FORBIDDEN, message)

@@ -1,0 +1,160 @@
+"""The rule for applications, and the classification of commands and job file keys."""
+
+from __future__ import annotations
+
+from typing import Any, get_args
+
+import pytest
+
+from cube.model import commands as c
+from cube.model import spec as s
+from cube.model.apps import AppAction, ChangeApp
+from cube.model.ids import JobId
+from cube.model.outcome import Outcome, Rejected, RejectReason
+from cube.model.repository import Blob, PushedImage, digest_of
+from cube.model.stored import StoredKind
+from cube.model.trust import TokenRole, secret_hash
+from cube.statemachine.snapshot import dump, load
+from tests.builders import Machine, group, job
+
+SHOP = "token:0000000a"
+
+# For each struct: the fields that cube.model.app_names reads, and those that affect only the job itself.
+FIELDS: dict[Any, tuple[str, str]] = {
+    s.JobSpec: ("name groups priority", "type meta cron"),
+    s.GroupSpec: (
+        "driver image env depends_on ports mounts docker networks ingress env_services",
+        """count command entrypoint user working_dir stop_signal stop_timeout_ms shutdown_delay_ms
+        at_most_one on_partition lost_after_ms resources cpu_max_milli memory_max_bytes pids checks restart
+        reschedule update placement ulimits aliases one_shot everywhere""",
+    ),
+    s.DockerOptions: (
+        """privileged network_mode cap_add devices gpus security_opt labels registry_secret sysctls
+        device_cgroup_rules pid ipc uts cgroup userns_mode""",
+        """init cap_drop ulimits shm_size_bytes memory_swap_bytes read_only dns extra_hosts hostname pull
+        tty stdin_open group_add dns_opt dns_search domainname healthcheck""",
+    ),
+    s.PortSpec: ("host publish protocol", "target address"),
+    s.MountSpec: (
+        "type source",
+        "target read_only size_bytes mode uid gid exec shared create copy_to",
+    ),
+    s.CheckSpec: (
+        "",
+        """name type port path command interval_ms timeout_ms start_period_ms healthy_after
+        unhealthy_after on_failure""",
+    ),
+    s.Placement: ("", "policy spread_over max_per_node constraints affinities"),
+}
+FOR_APPS = """SubmitJob ScaleJob RestartJob RollBackJob SteerDeployment StopJob StartJob TriggerJob DeleteJob
+    RestartTask StopTask NoteExec StoreVersion RemoveStored PushImage RemoveImage Noop"""
+NOT_FOR_APPS = """InitCluster ChangeSettings RaiseLevel StartRebalance CorrectTime RegisterNode SetNodeStatus
+    AnnounceRestart SetEligibility SetDrain SetLabels RemoveNode RelocateVolume ApplyPlan ReportTasks
+    InitTrust RotateJoinToken CreateJoinToken UseJoinToken RemoveJoinToken CreateToken KeepTokenKey
+    RemoveToken InstallGossipKey UseGossipKey RemoveGossipKey BeginCaRotation ResealSecrets
+    EndRotationPhase AdvanceCertificate ForgetCertificates ChangeApp"""
+
+
+def submit(name: str, **changes: Any) -> c.SubmitJob:
+    web = group(**({"driver": s.DriverName.DOCKER, "image": "nginx"} | changes))
+    return c.SubmitJob(job(name, {"web": web}), JobId(f"id-{name}"))
+
+
+def config(name: str, except_job: str = "") -> c.StoreVersion:
+    return c.StoreVersion(StoredKind.CONFIG, name, b"x", 1, except_job=except_job)
+
+
+def push(repository: str) -> c.PushImage:
+    digest = digest_of(repository.encode())
+    image = PushedImage(digest=digest, media_type="a/b", blobs=(Blob(digest, 1),))
+    return c.PushImage(repository, "1", image, 5)
+
+
+def is_forbidden(outcome: Outcome) -> bool:
+    return isinstance(outcome, Rejected) and outcome.reason is RejectReason.FORBIDDEN
+
+
+@pytest.fixture
+def machine() -> Machine:
+    machine = Machine()
+    token = c.CreateToken("0000000a", secret_hash(b"s"), TokenRole.DEPLOYER, app="shop")
+    admin = submit("shop-admin", image="shop/base", networks=("shop_back",))
+    for body in (token, submit("bank"), admin, config("bank.conf"), push("bank/web")):
+        assert not isinstance(machine.do(body), Rejected)
+    return machine
+
+
+def test_every_spec_field_and_command_is_classified() -> None:
+    for struct, lists in FIELDS.items():
+        assert set(struct.__struct_fields__) == set(" ".join(lists).split())
+    commands = {one.__name__ for one in get_args(c.Body)}
+    assert commands == {*FOR_APPS.split(), *NOT_FOR_APPS.split()}
+
+
+def test_token_creates_and_changes_names_of_its_application(machine: Machine) -> None:
+    for body in (
+        push("shop/web"),
+        config("shop.conf", "shop"),
+        submit("shop", image="shop/web:1"),
+        c.ScaleJob("shop", {"web": 2}),
+        c.RollBackJob("shop"),
+        c.DeleteJob("shop"),
+    ):
+        assert not isinstance(machine.do(body, actor=SHOP), Rejected), body
+    assert load(dump(machine.state)).apps == machine.state.apps
+
+
+@pytest.mark.parametrize(
+    "body",
+    [
+        submit("bank"),
+        submit("shop-admin"),
+        submit("shopping"),
+        c.DeleteJob("bank"),
+        c.ScaleJob("bank", {"web": 0}),
+        config("bank.conf"),
+        config("shop.conf", "bank"),
+        push("postgres"),
+        push("shop/base"),
+        c.RemoveImage("bank/web", "1"),
+        ChangeApp("shop", AppAction.GRANT, ("allow=bind",)),
+    ],
+)
+def test_token_cannot_change_other_names(machine: Machine, body: c.Body) -> None:
+    assert is_forbidden(machine.do(body, actor=SHOP))
+
+
+@pytest.mark.parametrize(
+    ("changes", "name"),
+    [
+        ({"mounts": (s.MountSpec(s.MountType.CONFIG, "/c", "bank.conf"),)}, "config=bank.conf"),
+        ({"mounts": (s.MountSpec(s.MountType.VOLUME, "/d", "bank_db"),)}, "volume=bank_db"),
+        ({"networks": ("shop_back",)}, "network=shop_back"),
+        ({"depends_on": ("bank/web",)}, "job=bank"),
+        ({"env_services": {"BANK": "bank.web.80"}}, "job=bank"),
+        ({"image": "bank/web:1"}, "image=bank/web"),
+        ({"image": "localhost:7705/bank/web:1"}, "registry=localhost:7705"),
+        ({"ingress": ("bank.example.com",)}, "site=bank.example.com"),
+        ({"ports": {"http": s.PortSpec(80, publish=8080)}}, "port=8080"),
+        ({"driver": s.DriverName.PROCESS}, "allow=process"),
+        ({"docker": s.DockerOptions(privileged=True)}, "allow=privileged"),
+        ({"docker": s.DockerOptions(network_mode="bridge")}, "allow=bridge"),
+    ],
+)
+def test_job_needs_a_grant(machine: Machine, changes: dict[str, Any], name: str) -> None:
+    assert is_forbidden(machine.do(submit("shop", **changes), actor=SHOP))
+    machine.do(ChangeApp("shop", AppAction.GRANT, (name,)))
+    assert not isinstance(machine.do(submit("shop", **changes), actor=SHOP), Rejected)
+    machine.do(submit("shop"), actor=SHOP)
+    machine.do(ChangeApp("shop", AppAction.REVOKE, (name,)))
+    assert is_forbidden(machine.do(c.RollBackJob("shop"), actor=SHOP))
+
+
+def test_command_of_removed_token_is_refused(machine: Machine) -> None:
+    machine.do(c.RemoveToken("0000000a"))
+    assert is_forbidden(machine.do(c.DeleteJob("bank"), actor=SHOP))
+
+
+def test_job_without_application_cannot_run_its_image(machine: Machine) -> None:
+    machine.do(push("shop"), actor=SHOP)
+    assert is_forbidden(machine.do(submit("bank", image="shop:1")))
