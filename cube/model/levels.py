@@ -33,8 +33,10 @@ OWNERSHIP = 4
 # `Struct`, `Struct.field` and `Enumeration.MEMBER` by the level that they came with; absent: 1.
 SINCE: dict[str, int] = {
     "ApplyPlan.seen_index": 2,
+    "JobVersion.approved": 4,
     "MountSpec.copy_to": 3,
     "RelocateVolume": 3,
+    "RevokeTokens": 4,
     "StoredVersion.origin": 3,
     "Volume.lost_with": 3,
     "App": 4,

@@ -16,6 +16,7 @@ from cube.model.cluster import OUTCOMES_MAX, ClusterSettings, ClusterState, Reme
 from cube.model.events import Event
 from cube.model.outcome import Done, Outcome, Rejected, RejectReason
 from cube.model.restarts import AnnounceRestart
+from cube.model.trust import RevokeTokens
 from cube.model.units import format_size
 from cube.model.volumes import RelocateVolume
 from cube.statemachine import (
@@ -28,6 +29,7 @@ from cube.statemachine import (
     network,
     nodes,
     plans,
+    proxy_job,
     repositories,
     rotation,
     runs,
@@ -71,9 +73,11 @@ def apply(state: ClusterState, entry: c.Entry) -> Step:
         state = timekeeping.corrected(state, entry, command.body)
         now_ms = state.now_ms
     draft = Draft(state, entry.index, entry.term, now_ms, command.actor)
-    outcome = apps.admit(draft, command.body) or _dispatch(draft, command.body)
-    if not isinstance(outcome, Rejected) and not isinstance(command.body, c.ApplyPlan):
-        outcome = apps.check_job(draft, command.body) or _specs_refusal(draft) or outcome
+    body = command.body
+    outcome = apps.admit(draft, body) or proxy_job.refusal(draft, body) or _dispatch(draft, body)
+    if not isinstance(outcome, Rejected) and not isinstance(body, c.ApplyPlan):
+        refused = apps.check_job(draft, body) or _specs_refusal(draft)
+        outcome = refused or proxy_job.approve(draft, body) or outcome
     if isinstance(outcome, Rejected):
         events: tuple[Event, ...] = ()
         draft = Draft(state, entry.index, entry.term, now_ms)
@@ -130,15 +134,15 @@ def _dispatch(draft: Draft, body: c.Body) -> Outcome:
         case c.InitTrust():
             return trust.init(draft, body)
         case c.RotateJoinToken() | c.CreateJoinToken() | c.UseJoinToken() | c.RemoveJoinToken():
-            return jointokens.change(draft, body)
+            return trust.refuse_removed_actor(draft) or jointokens.change(draft, body)
         case c.CreateToken():
-            return trust.create_token(draft, body)
+            return trust.refuse_removed_actor(draft) or trust.create_token(draft, body)
         case ChangeApp():
             return apps.change(draft, body)
         case c.KeepTokenKey():
             return trust.keep_token_key(draft, body)
-        case c.RemoveToken():
-            return trust.remove_token(draft, body)
+        case c.RemoveToken() | RevokeTokens():
+            return trust.refuse_removed_actor(draft) or trust.remove_tokens(draft, body)
         case c.InstallGossipKey() | c.UseGossipKey() | c.RemoveGossipKey():
             return trust.change_gossip_keys(draft, body)
         case c.BeginCaRotation() | c.ResealSecrets() | c.EndRotationPhase():

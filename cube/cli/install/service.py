@@ -5,11 +5,14 @@ from __future__ import annotations
 import contextlib
 import os
 import re
+import sys
 import time
 from collections.abc import Mapping
 from pathlib import Path
 from typing import Any
 
+from cube.adapters.process.settings import CGROUP_PARENT, CGROUP_ROOT
+from cube.adapters.task_files import ROOTS
 from cube.agent.beating import is_ready
 from cube.agent.drivers import runs_processes
 from cube.agent.whereabouts import SystemHost
@@ -17,6 +20,7 @@ from cube.cli.conceal import conceal_join_token
 from cube.cli.exits import FAILED, NOT_FOUND, TIMED_OUT, CommandError
 from cube.cli.install import systemd
 from cube.cli.install.host import (
+    PROGRAM,
     as_root,
     check_host,
     check_nobody_runs,
@@ -29,6 +33,7 @@ from cube.cli.install.host import (
 )  # fmt: skip
 from cube.cli.install.host_config import changed, template, values_of
 from cube.cli.install.join_token import TOKEN_FILE, token_to_join
+from cube.cli.install.ownership import check_root_only
 from cube.cli.install.systemd import NAME, UNIT
 from cube.cli.install.unit_file import CONFIG, MARK, UnitSettings, unit
 from cube.cli.output import note, out
@@ -57,6 +62,8 @@ def install(
         found = re.search(r"^User=(.+)$", unit_before, re.MULTILINE)
         user = found[1] if found else ""
     user = "" if user == "root" else user
+    if not user:
+        check_root_only(find_program(), Path(CONFIG), is_one_file=PROGRAM in os.environ)
     before = systemd.look()
     text = _read(CONFIG)
     text = changed(text or template(), values_of(flags, text), CONFIG)
@@ -191,7 +198,21 @@ def uninstall(*, stop_tasks: bool) -> None:
         )
         note(f"to stop them: {as_root()}cube agent uninstall --stop-tasks")
     note(f"what stays: {data_dir} (this node's state), volumes, {CONFIG}")
+    for leftover in _leftovers():
+        note(f"  and {leftover}")
     note("the cluster still has this node: cube node rm NAME, on another one, removes it")
+
+
+def _leftovers() -> list[str]:
+    """Describe what stays on this host besides the node's state and configuration."""
+    found = ["images that tasks used, including the cluster's own (docker image ls)"]
+    found.append(f"{find_program()} (the program)")
+    if PROGRAM in os.environ:
+        found.append(f"{Path(sys.prefix).parent} (the unpacked program)")
+    paths = [path for root in ROOTS for path in Path(root).glob("cube-[0-9]*")]
+    cgroups = Path(CGROUP_ROOT)
+    paths += [*cgroups.glob(CGROUP_PARENT), *cgroups.glob(f"*/{CGROUP_PARENT}")]
+    return found + [f"{path} (until the next boot)" for path in sorted(paths)]
 
 
 def _stop_tasks(config: Config) -> int:
