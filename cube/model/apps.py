@@ -25,6 +25,8 @@ _PORT = re.compile(r"[1-9][0-9]{0,4}(/udp)?")
 
 
 class NameKind(enum.StrEnum):
+    """The part of a name before the equals sign."""
+
     JOB = "job"
     SECRET = "secret"
     CONFIG = "config"
@@ -53,6 +55,8 @@ OWNABLE = (
 
 
 class AppAction(enum.StrEnum):
+    """A change to an application's grants (grant, revoke) or to its ownership (assign, release)."""
+
     GRANT = "grant"
     REVOKE = "revoke"
     ASSIGN = "assign"

@@ -182,9 +182,9 @@ class Cluster(Protocol):
         """All remembered entries with events, oldest first."""
         ...
 
-    def explain(self, job: str) -> list[Explanation]:
+    def explain(self, state: ClusterState, job: str) -> list[Explanation]:
         """Why tasks of the job are not running as wanted; empty when they are. Computed here, from
-        this node's own state."""
+        the given state."""
         ...
 
     async def why(self, state: ClusterState, job: str) -> list[Explanation]:

@@ -266,9 +266,9 @@ class ClusterView:
     def events_kept(self) -> list[AppliedEvents]:
         return self._feed.events_kept()
 
-    def explain(self, job: str) -> list[Explanation]:
-        found = explain(self._feed.state, self.node.leader_clock.now_ms(), job)
-        return self._with_leader(self._feed.state, job, found)
+    def explain(self, state: ClusterState, job: str) -> list[Explanation]:
+        found = explain(state, self.node.leader_clock.now_ms(), job)
+        return self._with_leader(state, job, found)
 
     def _with_leader(
         self, state: ClusterState, job: str, found: list[Explanation]
@@ -286,7 +286,10 @@ class ClusterView:
         known = state.job_named(job)
         if known is not None:
             found += [*explain_silent(state, known), *explain_certificates(state, now_ms, known)]
-        return [*found, *explain_sites(state, job)]
+        # An application's view lacks the proxy's job, so the full state decides whether it has trouble.
+        if explain_sites(self._feed.state, job):
+            found += explain_sites(state, job)
+        return found
 
     async def dry_run(self, state: ClusterState, body: Foreseeable) -> DryRun:
         now_ms = self.node.leader_clock.now_ms()

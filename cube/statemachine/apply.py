@@ -134,15 +134,15 @@ def _dispatch(draft: Draft, body: c.Body) -> Outcome:
         case c.InitTrust():
             return trust.init(draft, body)
         case c.RotateJoinToken() | c.CreateJoinToken() | c.UseJoinToken() | c.RemoveJoinToken():
-            return trust.refuse_removed_actor(draft) or jointokens.change(draft, body)
+            return jointokens.change(draft, body)
         case c.CreateToken():
-            return trust.refuse_removed_actor(draft) or trust.create_token(draft, body)
+            return trust.create_token(draft, body)
         case ChangeApp():
             return apps.change(draft, body)
         case c.KeepTokenKey():
             return trust.keep_token_key(draft, body)
         case c.RemoveToken() | RevokeTokens():
-            return trust.refuse_removed_actor(draft) or trust.remove_tokens(draft, body)
+            return trust.remove_tokens(draft, body)
         case c.InstallGossipKey() | c.UseGossipKey() | c.RemoveGossipKey():
             return trust.change_gossip_keys(draft, body)
         case c.BeginCaRotation() | c.ResealSecrets() | c.EndRotationPhase():

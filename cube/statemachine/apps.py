@@ -31,9 +31,10 @@ from cube.model.apps import (
     owner_of,
     split_name,
 )
-from cube.model.cluster import ClusterState, Job
+from cube.model.cluster import ClusterState
 from cube.model.levels import OWNERSHIP
 from cube.model.outcome import Done, Outcome, Rejected, RejectReason
+from cube.model.spec import JobSpec
 from cube.model.trust import TokenRole
 from cube.model.units import listed
 from cube.statemachine.actors import announce
@@ -64,7 +65,26 @@ def admit(draft: Draft, body: c.Body) -> Rejected | None:
     free = free_names(draft.base, token.app, wanted) if is_creating else []
     if foreign := [name for name in wanted if name not in free]:
         return _forbidden(not_owned(token.app, foreign[0]))
-    return _own(draft, token.app, free)
+    refusal = _own(draft, token.app, free)
+    if refusal is None and isinstance(body, c.SubmitJob):
+        # Check early too: later refusals would tell which foreign secrets and sites exist.
+        return _check_spec(draft, body.spec)
+    return refusal
+
+
+def shown_job(draft: Draft, name: str) -> str:
+    """Return the job's name for a refusal, or a placeholder if the actor's token may not see the job."""
+    kind, _, token_id = draft.actor.partition(":")
+    token = draft.trust.tokens.get(token_id) if kind == "token" else None
+    if token is None or not token.app or token.app == owner_of(draft.apps, NameKind.JOB.of(name)):
+        return name
+    return "(outside this application)"
+
+
+def is_granted(draft: Draft, job: str, name: str) -> bool:
+    """Return whether the job belongs to an application that may use the name."""
+    app = owner_of(draft.apps, NameKind.JOB.of(job))
+    return bool(app) and draft.apps[app].may_use(name)
 
 
 def not_owned(app: str, name: str) -> str:
@@ -102,12 +122,12 @@ def check_job(draft: Draft, body: c.Body) -> Rejected | None:
     if not draft.apps or not isinstance(body, _Starting | c.SubmitJob):
         return None
     job = draft.job_named(body.spec.name if isinstance(body, c.SubmitJob) else body.job)
-    return None if job is None else _check_spec(draft, job)
+    return None if job is None else _check_spec(draft, job.spec)
 
 
-def _check_spec(draft: Draft, job: Job) -> Rejected | None:
+def _check_spec(draft: Draft, job: JobSpec) -> Rejected | None:
     app = owner_of(draft.apps, NameKind.JOB.of(job.name))
-    names = [name for name in names_in(job.spec) if not _is_public_image(draft, name)]
+    names = [name for name in names_in(job) if not _is_public_image(draft, name)]
     if not app:
         return _check_unowned(draft, job, names)
     wanted = [name for name in names if not draft.apps[app].may_use(name)]
@@ -125,7 +145,7 @@ def _is_public_image(draft: Draft, name: str) -> bool:
     return kind is NameKind.IMAGE and draft.repositories.get(value) is None
 
 
-def _check_unowned(draft: Draft, job: Job, names: list[str]) -> Rejected | None:
+def _check_unowned(draft: Draft, job: JobSpec, names: list[str]) -> Rejected | None:
     """Keep a job outside all applications from using an application's image or network by accident."""
     for name in names:
         is_implicit = name == NameKind.NETWORK.of(job.name) or split_name(name)[0] is NameKind.IMAGE
@@ -229,7 +249,7 @@ def change(draft: Draft, body: ChangeApp) -> Outcome:
     for kind, value in map(split_name, sorted(given)):
         if body.action is AppAction.ASSIGN and kind is NameKind.JOB:
             job = draft.job_named(value)
-            refusal = refusal or (None if job is None else _check_spec(draft, job))
+            refusal = refusal or (None if job is None else _check_spec(draft, job.spec))
     announce(draft, "app", body.app)
     return refusal or Done()
 

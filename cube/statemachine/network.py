@@ -20,6 +20,7 @@ from cube.model.network import (
 )
 from cube.model.outcome import Rejected, RejectReason
 from cube.model.spec import DriverName, GroupSpec, JobSpec, Protocol
+from cube.statemachine.apps import shown_job
 from cube.statemachine.draft import Draft
 
 
@@ -102,7 +103,7 @@ def refusal(draft: Draft, spec: JobSpec) -> Rejected | None:
     for key, path, _ in wanted:
         holder = draft.publisher(key)
         if holder is not None and (mine is None or holder.id != mine.id):
-            return _taken(key, path, f"is published by job {holder.name}")
+            return _taken(key, path, f"is published by job {shown_job(draft, holder.name)}")
     had = frozenset() if mine is None else published_keys(mine)
     new = {key: path for key, path, is_published in wanted if is_published and key not in had}
     if not new:
@@ -116,7 +117,7 @@ def refusal(draft: Draft, spec: JobSpec) -> Rejected | None:
             continue
         for key, _, is_published in _numbered(job.spec):
             if key in new and not is_published:
-                return _taken(key, new[key], f"is a host port of job {job.name}")
+                return _taken(key, new[key], f"is a host port of job {shown_job(draft, job.name)}")
     return None
 
 

@@ -30,6 +30,7 @@ from cube.model.repository import (
     short,
 )
 from cube.statemachine.actors import announce
+from cube.statemachine.apps import shown_job
 from cube.statemachine.draft import Draft
 
 NAMED_MAX = 5  # jobs named in a sentence
@@ -149,7 +150,7 @@ def _remove(draft: Draft, body: c.RemoveImage) -> Outcome:
         announce(draft, "image_removed", name)
         return Done()
     needed = _users(draft, repository)
-    users = needed.get(image.digest, {})
+    users = {shown_job(draft, job): used for job, used in needed.get(image.digest, {}).items()}
     if users:
         return Rejected(
             RejectReason.REFUSED,

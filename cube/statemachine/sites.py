@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
+from cube.model.apps import NameKind
 from cube.model.cluster import Job
 from cube.model.ingress import SiteName, sites_of
 from cube.model.levels import OWNERSHIP
 from cube.model.outcome import Rejected, RejectReason
 from cube.model.proxy_trust import is_operator
 from cube.model.spec import JobSpec
+from cube.statemachine.apps import is_granted, shown_job
 from cube.statemachine.deployments import last_stable
 from cube.statemachine.draft import Draft
 
@@ -25,17 +27,19 @@ def refusal(draft: Draft, spec: JobSpec) -> Rejected | None:
         for site in sorted(new & sites_of(job.spec).keys()):
             return Rejected(
                 RejectReason.REFUSED,
-                f"groups.{wanted[site]}.ingress: {site} leads to job {job.name} already",
+                f"groups.{wanted[site]}.ingress: {site} leads to job {shown_job(draft, job.name)} already",
             )
     if draft.level < OWNERSHIP or is_operator(draft.trust, draft.actor):
         return None
     for site in sorted(new):
+        if is_granted(draft, spec.name, NameKind.SITE.of(str(site))):
+            continue  # an operator has given it
         owner = _owner(draft, site.host)
         if owner is not None and owner.name != spec.name:
             return Rejected(
                 RejectReason.REFUSED,
-                f"groups.{wanted[site]}.ingress: {site.host} belongs to job {owner.name}; "
-                f"only an operator can give {site} to another job",
+                f"groups.{wanted[site]}.ingress: {site.host} belongs to job "
+                f"{shown_job(draft, owner.name)}; only an operator can give {site} to another job",
             )
     return None
 

@@ -35,6 +35,7 @@ from cube.model.stored import (
 )
 from cube.model.units import listed
 from cube.statemachine import deployments, rotation
+from cube.statemachine.apps import shown_job
 from cube.statemachine.draft import Draft
 from cube.statemachine.volumes import follow_spec
 
@@ -224,7 +225,7 @@ def remove(draft: Draft, body: c.RemoveStored) -> Outcome:
     known = draft.stored(ref.key)
     if known is None:
         return Rejected(RejectReason.NOT_FOUND, f"there is no {ref}")
-    users = users_of(draft, ref.key)
+    users = sorted({shown_job(draft, name) for name in users_of(draft, ref.key)})
     if users:
         return Rejected(
             RejectReason.REFUSED,

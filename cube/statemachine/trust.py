@@ -7,7 +7,6 @@ import msgspec
 from cube.model import commands as c
 from cube.model.ids import NodeId
 from cube.model.jointokens import JoinTokenRecord
-from cube.model.levels import OWNERSHIP
 from cube.model.outcome import Done, Outcome, Rejected, RejectReason
 from cube.model.trust import (
     BACKDATE_MS,
@@ -126,14 +125,6 @@ def keep_token_key(draft: Draft, body: c.KeepTokenKey) -> Outcome:
     kept = msgspec.structs.replace(token, key=body.key)
     change_trust(draft, "token_key_kept", body.id, tokens={**draft.trust.tokens, token.id: kept})
     return Done()
-
-
-def refuse_removed_actor(draft: Draft) -> Rejected | None:
-    """Refuse a command whose token was removed after the request had been authenticated."""
-    kind, _, id_ = draft.actor.partition(":")
-    if draft.level >= OWNERSHIP and kind == "token" and id_ not in draft.trust.tokens:
-        return Rejected(RejectReason.REFUSED, "the token of this request was removed")
-    return None
 
 
 def remove_tokens(draft: Draft, body: c.RemoveToken | RevokeTokens) -> Outcome:

@@ -86,8 +86,8 @@ class Explaining(FakeCluster):
             raise self.weather
         return await super().dry_run(state, body)
 
-    def explain(self, job: str) -> list[Explanation]:
-        return why.explain(self.state(), self.state().now_ms, job)
+    def explain(self, state: ClusterState, job: str) -> list[Explanation]:
+        return why.explain(state, state.now_ms, job)
 
 
 def web(count: int = 2, **more: object) -> dict[str, object]:

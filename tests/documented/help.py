@@ -41,6 +41,8 @@ _DRAINABLE = """for name in $(cube job ls -o name); do
 case $name in shop | hello) ;; *) cube rm "$name" --detach ;; esac; done"""
 # What has happened before somebody types the examples of a command.
 FIRST = {
+    "app release": "cube app assign shop secret=db_password",
+    "app revoke": "cube app grant shop port=8080",
     "completion": "mkdir -p ~/.config/fish/completions",
     "config rm": "cube config set app.toml app.toml",
     "config show": "cube config set app.toml app.toml",

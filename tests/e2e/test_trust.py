@@ -53,6 +53,21 @@ def ended(node: Node) -> int:
     return code
 
 
+def _use_application_token(secure: TestCluster, at: Node, foreign_task: str) -> None:
+    """Run a job with an application's token, and reach its task through another node."""
+    made = secure.cube_json("token", "create", "--role", "deployer", "--app", "shop")
+    secure.cube("app", "grant", "shop", "allow=process")
+    shop = ("--token", made["token"])
+    secure.run(*shop, "--name", "shop", "--", "sh", "-c", "echo opened; exec sleep 600", at=at)
+    [task] = secure.serving("shop", 1)
+    other = next(node for node in secure.nodes if node.name != task["node_name"])
+    wait_for("its output", lambda: "opened" in secure.cube(*shop, "logs", "shop", at=other).stdout)
+    assert secure.cube(*shop, "exec", task["name"], "--", "echo", "hi", at=other).stdout == "hi\n"
+    refused = secure.cube(*shop, "exec", foreign_task, "--", "true", at=other, code=None)
+    assert "there is no" in refused.stderr
+    secure.cube(*shop, "rm", "--yes", "--detach", "shop", at=other)
+
+
 def test_a_cluster_that_trusts_nobody_without_proof(secure: TestCluster) -> None:
     secure.form(3)
     first, second = secure.nodes[:2]
@@ -99,6 +114,7 @@ def test_a_cluster_that_trusts_nobody_without_proof(secure: TestCluster) -> None
         ),
     )
     secure.cube("task", "signal", task["name"], "SIGCONT", at=second)
+    _use_application_token(secure, second, task["name"])
     # The leader dies; what it knew, all know.
     leader = secure.leader()
     leader.kill()

@@ -208,11 +208,11 @@ class FakeCluster:
     def events_kept(self) -> list[AppliedEvents]:
         return [one for one in self.world.published if one.index > self.forgotten_index]
 
-    def explain(self, job: str) -> list[Explanation]:
+    def explain(self, state: ClusterState, job: str) -> list[Explanation]:
         return [found for found in self.explanations if found.job == job]
 
     async def why(self, state: ClusterState, job: str) -> list[Explanation]:
-        return self.explain(job)
+        return self.explain(state, job)
 
     async def dry_run(self, state: ClusterState, body: Foreseeable) -> DryRun:
         return dry_run(state, state.now_ms, body)

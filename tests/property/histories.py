@@ -7,6 +7,7 @@ from functools import cache
 from hypothesis import strategies as st
 
 from cube.model import commands as c
+from cube.model.apps import AppAction, ChangeApp
 from cube.model.certificates import CertificateSettings, CertificateStage, SiteCertificate
 from cube.model.cluster import ClusterState, NodeFacts
 from cube.model.cronrun import RunStatus, run_id
@@ -198,6 +199,10 @@ def trust_bodies() -> st.SearchStrategy[c.Body]:
             c.CreateToken, ids, hashes, st.sampled_from(TokenRole),
             st.none() | st.integers(-1, 100), st.sampled_from(["", "ci", "two\nlines"]),
             st.sampled_from([b"", b"k" * 32, b"short"]),
+        ),
+        st.builds(
+            ChangeApp, st.sampled_from(["shop", "bank", "cube"]), st.sampled_from(AppAction),
+            st.tuples(st.sampled_from(["job=web", "secret=s", "allow=process", "job=", "x"])),
         ),
         st.builds(c.RemoveToken, ids),
         st.builds(RevokeTokens, st.tuples(ids)),

@@ -109,7 +109,7 @@ async def _pending(call: Call, found: Sequence[tuple[Job, JobSummary]]) -> dict[
         rows = (await call.slots_of(job)).rows
         left = {(row.group, row.slot) for _, row in rows if isinstance(row, Unplaced)}
         if left and number < EXPLAINED_MAX:
-            for one in call.api.cluster.explain(job.name):
+            for one in call.api.cluster.explain(call.state, job.name):
                 told = left & {(one.group, slot) for slot in one.slots}
                 counts[_reason(one)] += len(told)
                 left -= told

@@ -39,6 +39,7 @@ from cube.model.views.dry_runs import (
     NodePlanView,
     PlacementView,
 )
+from cube.statemachine.apps import free_names, not_owned
 
 ACTIONS = ("drain", "lose")
 STORED_MAX = GROUPS_MAX * MOUNTS_MAX  # more than a job can mount
@@ -61,11 +62,23 @@ async def plan_job(call: Call) -> Reply[JobPlanView]:
         same_images=same, tags=found.digests,
     )  # fmt: skip
     state = _with_stored(call.state, call.query.get("stored", ""))
-    if app := call.identity.app:  # a dry run has no actor, whose application would own a new job
-        known = state.apps[app]
-        owner = App((*known.owned, NameKind.JOB.of(spec.name)), known.granted)
-        state = msgspec.structs.replace(state, apps={app: owner})
+    if call.identity.app:
+        state = _with_new_names(call, state, spec)
     return await _foreseen(call, state, command, lambda found: _job_plan(state, spec, notes, found))
+
+
+def _with_new_names(call: Call, state: ClusterState, spec: JobSpec) -> ClusterState:
+    """Give the caller's application the names that `cube run` would take: a dry run has no actor.
+
+    Raise Problem if the job's name is not among them.
+    """
+    app, job = call.identity.app, NameKind.JOB.of(spec.name)
+    known = state.apps[app]
+    stored = (NameKind(one.kind.value).of(one.name) for one in state.stored.values())
+    owned = {*known.owned, *free_names(call.api.cluster.state(), app, (job, *stored))}
+    if job not in owned:
+        raise Problem("forbidden", not_owned(app, job))
+    return msgspec.structs.replace(state, apps={app: App(tuple(sorted(owned)), known.granted)})
 
 
 def _with_stored(state: ClusterState, text: str) -> ClusterState:

@@ -95,7 +95,7 @@ async def list_tasks(call: Call) -> Reply[Page[TaskView]]:
         and len(state.nodes) <= EXPLAINED_NODES_MAX
         and any(isinstance(row, Unplaced) for _, row in page)
     ):
-        explanations = call.api.cluster.explain(wanted.job)
+        explanations = call.api.cluster.explain(state, wanted.job)
     items = tuple(
         render_tasks.unplaced_view(row, explanations)
         if isinstance(row, Unplaced)
@@ -153,7 +153,7 @@ async def show_task(call: Call) -> Reply[TaskView]:
     """Show a task, with its health checks unless `checks=0`: only its node has their answers."""
     state, row = call.state, find_task(call.state, call.api.slots, call.path("task"))
     if isinstance(row, Unplaced):
-        view = render_tasks.unplaced_view(row, call.api.cluster.explain(row.job.name))
+        view = render_tasks.unplaced_view(row, call.api.cluster.explain(state, row.job.name))
     else:
         node, range_ = state.nodes.get(row.node_id), state.settings.network.range
         view = render_tasks.task_view(row, node, state.group_of(row), range_)

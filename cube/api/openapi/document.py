@@ -70,6 +70,7 @@ _TAGS = {
     "secrets": "Values that are never shown again",
     "configs": "Files and values for tasks",
     "tokens": "Access to this API",
+    "apps": "Access to this API",
     "cluster": "Status, events, settings, keys, Raft, gossip",
     _BOOK: "The API of the book on Cube",
 }

@@ -38,6 +38,7 @@ PATHS: Mapping[str, tuple[str, Schema]] = {
     "deployment": ("Id of a deployment, or name of a job: its newest.", _example("shop.v2")),
     "image": ("Repository, or one image of it: `NAME:TAG`, `NAME@DIGEST`.", _example("shop/web:2")),
     "job": ("Name of a job.", _example("shop")),
+    "apps.name": ("Name of an application.", _example("shop")),
     "configs.name": ("Name of a config.", _example("nginx.conf")),
     "join-tokens.name": ("Id of a join token.", _example("4c142de5")),
     "secrets.name": ("Name of a secret.", _example("db-password")),

@@ -22,7 +22,7 @@ from cube.cli.context import Settings, command
 from cube.cli.exits import clean
 from cube.cli.output import Style, note, raw, table
 from cube.client.client import Client
-from cube.client.errors import ClientError
+from cube.client.errors import ApiProblem, ClientError
 from cube.model.units import format_size
 from cube.model.views.nodes import NodeView
 from cube.model.views.tasks import TaskStatsView
@@ -96,7 +96,9 @@ def take(client: Client, job: str | None) -> Sample:
             continue
         try:
             found = client.node_stats(node.id)
-        except ClientError:
+        except ClientError as error:
+            if isinstance(error, ApiProblem) and error.code == "forbidden":
+                raise
             silent.append(node.name)
             continue
         for item in found.tasks:

@@ -67,6 +67,8 @@ def left_over(client: Client, nodes: list[NodeView]) -> list[tuple[NodeView, str
         try:
             there = client.node_volumes(node.name)
         except ApiProblem as problem:
+            if problem.code == "forbidden":  # an application's token sees only its jobs' volumes
+                return []
             note(f"note: {node.name} did not list its volumes: {problem.detail}")
             continue
         host = node.http_address.rpartition(":")[0]

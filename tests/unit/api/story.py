@@ -119,6 +119,8 @@ STORY: list[Any] = [
     ("GET", "/v1/images"), ("GET", "/v1/images/shop/web:2"), ("DELETE", "/v1/images/shop/web:2"),
     ("GET", "/v1/events?follow=0&topic=secret"),
     ("POST", "/v1/tokens", {"role": "deployer", "lifetime": "90d", "description": "pipeline"}),
+    ("POST", "/v1/apps/blog", {"action": "grant", "names": ["site=blog.example.com"]}),
+    ("GET", "/v1/apps"),
     ("POST", "/v1/sign-in/codes"), ("POST", "/v1/sign-in", {"code": "{made}"}),
     ("GET", "/v1/tokens?limit=1"), ("GET", "/v1/tokens/0000000c"), ("DELETE", "/v1/tokens/0000000a"),
     ("POST", "/v1/cluster/join-tokens", {"lifetime": "1h", "uses": 1}),

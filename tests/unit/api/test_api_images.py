@@ -25,7 +25,7 @@ def push(world: Machine, digest: str, tag: str = "1", name: str = "shop/web", *p
         digest=digest, media_type="m", platforms=("linux/amd64",),
         blobs=tuple(Blob(one, 1 << 20) for one in (digest, *parts)),
     )  # fmt: skip
-    assert world.do(c.PushImage(name, tag, image, 10), actor="token:3fa9") == Done()
+    assert world.do(c.PushImage(name, tag, image, 10), actor="node:3fa9") == Done()
 
 
 def with_shop(*, running: bool = True) -> World:
@@ -56,7 +56,7 @@ async def test_images_are_listed_by_repository_with_their_users_the_newest_first
         assert last.pop("pushed_at").endswith("Z")
         assert last == {
             "repository": "shop/web", "tags": [], "digest": ONE, "size_bytes": 1 << 20,
-            "platforms": ["linux/amd64"], "actor": "token:3fa9", "tasks": 2, "nodes": None,
+            "platforms": ["linux/amd64"], "actor": "node:3fa9", "tasks": 2, "nodes": None,
             "used_by": [{"job": "shop", "versions": [1], "tasks": 2}],
         }  # fmt: skip
         first: Json = await api.get("/v1/images?limit=2")

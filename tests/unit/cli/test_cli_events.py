@@ -51,6 +51,7 @@ async def test_what_happened_is_printed_and_that_is_all() -> None:
 
 async def test_whatever_a_person_did_says_who() -> None:
     async with served() as api:
+        api.world.do(c.CreateToken("0000abcd", b"a" * 32, TokenRole.OPERATOR))
         for body in (
             c.SubmitJob(job_spec("one"), JobId("one")),
             c.StoreVersion(StoredKind.SECRET, "s", b"sealed", 1, b"f" * 32),

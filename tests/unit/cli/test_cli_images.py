@@ -28,7 +28,7 @@ def push(world: Machine, digest: str, *tags: str) -> None:
         digest=digest, media_type="m", platforms=("linux/amd64",), blobs=(Blob(digest, 48 << 20),)
     )
     for tag in tags:
-        world.do(c.PushImage("shop/web", tag, image, 10), actor="token:3fa9")
+        world.do(c.PushImage("shop/web", tag, image, 10), actor="node:3fa9")
 
 
 @pytest.fixture

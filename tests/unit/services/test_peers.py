@@ -11,6 +11,7 @@ import pytest
 from cube.adapters.trust.authority import X509Certificates
 from cube.adapters.trust.envelope import open_envelope
 from cube.model import commands as c
+from cube.model.cluster import ClusterState
 from cube.model.errors import Unavailable
 from cube.model.ids import ClusterId, CommandId, NodeId
 from cube.model.lifecycle import BRAKED, NodeStatus
@@ -293,14 +294,19 @@ def test_before_it_has_joined_a_node_says_why() -> None:
         node.readiness.not_ready("joining: cannot reach one")
         assert await refused(view.propose(c.Noop(), actor="x")) == "joining: cannot reach one"
         assert await refused(view.barrier(100)) == "joining: cannot reach one"
-        for ask in (view.log_status, view.members, view.warnings, lambda: view.explain("web")):
+        for ask in (
+            view.log_status,
+            view.members,
+            view.warnings,
+            lambda: view.explain(ClusterState(), "web"),
+        ):
             with pytest.raises(Unavailable, match="cannot reach one"):
                 ask()
         await node.start()
         assert view.joined() is None
         proposed = await view.propose(c.Noop(), actor="x", command_id=CommandId("k"))
         assert proposed.index == view.state().index
-        assert view.explain("web") == []
+        assert view.explain(ClusterState(), "web") == []
 
     run_virtual(main())
 

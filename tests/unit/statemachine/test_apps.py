@@ -52,7 +52,7 @@ NOT_FOR_APPS = """InitCluster ChangeSettings RaiseLevel StartRebalance CorrectTi
     AnnounceRestart SetEligibility SetDrain SetLabels RemoveNode RelocateVolume ApplyPlan ReportTasks
     InitTrust RotateJoinToken CreateJoinToken UseJoinToken RemoveJoinToken CreateToken KeepTokenKey
     RemoveToken InstallGossipKey UseGossipKey RemoveGossipKey BeginCaRotation ResealSecrets
-    EndRotationPhase AdvanceCertificate ForgetCertificates ChangeApp"""
+    EndRotationPhase AdvanceCertificate ForgetCertificates ChangeApp RevokeTokens"""
 
 
 def submit(name: str, **changes: Any) -> c.SubmitJob:
@@ -158,3 +158,43 @@ def test_command_of_removed_token_is_refused(machine: Machine) -> None:
 def test_job_without_application_cannot_run_its_image(machine: Machine) -> None:
     machine.do(push("shop"), actor=SHOP)
     assert is_forbidden(machine.do(submit("bank", image="shop:1")))
+
+
+def test_refusals_do_not_name_jobs_of_other_applications(machine: Machine) -> None:
+    machine.do(config("shop.conf"), actor=SHOP)
+    machine.do(push("shop/web"), actor=SHOP)
+    machine.do(ChangeApp("bank", AppAction.ASSIGN, ("job=bank",)))
+    shared = ("site=a.org", "port=8080", "port=8081")
+    machine.do(ChangeApp("shop", AppAction.GRANT, shared))
+    machine.do(ChangeApp("bank", AppAction.GRANT, (*shared, "config=shop.conf", "image=shop/web")))
+    bank = submit(
+        "bank",
+        image="shop/web:1",
+        ingress=("a.org",),
+        ports={"http": s.PortSpec(80, publish=8080), "other": s.PortSpec(81, host=8081)},
+        mounts=(s.MountSpec(s.MountType.CONFIG, "/c", "shop.conf"),),
+    )
+    assert not isinstance(machine.do(bank), Rejected)
+    for body in (
+        submit("shop", ingress=("a.org",)),
+        submit("shop", ports={"http": s.PortSpec(80, publish=8080)}),
+        submit("shop", ports={"http": s.PortSpec(80, publish=8081)}),
+        c.RemoveStored(StoredKind.CONFIG, "shop.conf"),
+        c.RemoveImage("shop/web", "1"),
+    ):
+        outcome = machine.do(body, actor=SHOP)
+        assert isinstance(outcome, Rejected), body
+        assert "outside this application" in outcome.message
+        assert "bank" not in outcome.message
+
+
+@pytest.mark.parametrize("name", ["bank.conf", "missing.conf"])
+def test_foreign_config_is_forbidden_whether_or_not_it_exists(machine: Machine, name: str) -> None:
+    mounts = (s.MountSpec(s.MountType.CONFIG, "/c", name),)
+    assert is_forbidden(machine.do(submit("shop", mounts=mounts), actor=SHOP))
+
+
+def test_jobs_of_an_application_share_a_granted_host(machine: Machine) -> None:
+    machine.do(ChangeApp("shop", AppAction.GRANT, ("site=a.org",)))
+    for body in (submit("shop", ingress=("a.org",)), submit("shop-api", ingress=("a.org/api",))):
+        assert not isinstance(machine.do(body, actor=SHOP), Rejected)

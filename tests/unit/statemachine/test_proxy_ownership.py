@@ -12,15 +12,17 @@ from cube.model.levels import OWNERSHIP
 from cube.model.outcome import Rejected
 from cube.model.proxy_trust import RESERVED
 from cube.model.spec import PortSpec
+from cube.model.trust import TokenRole
 from cube.network.proxy_job import ACTOR, next_step
 from tests.builders import job
 from tests.fakes.mesh_cluster import MeshCluster, container
 
-DEPLOYER = "token:deployer"
+DEPLOYER = "token:0000000d"
 
 
 def cluster_at(level: int) -> MeshCluster:
     cluster = MeshCluster("a")
+    cluster.do(c.CreateToken("0000000d", b"h" * 32, TokenRole.DEPLOYER))
     cluster.state = msgspec.structs.replace(cluster.state, level=level)
     return cluster
 

@@ -80,9 +80,9 @@ def test_what_is_no_image_is_refused(body: c.PushImage) -> None:
 
 def test_an_image_has_who_pushed_it_and_when_and_survives_a_snapshot() -> None:
     machine = Machine()
-    machine.do(c.PushImage("shop/web", "1", image(1), 2), actor="token:3fa9")
+    machine.do(c.PushImage("shop/web", "1", image(1), 2), actor="node:3fa9")
     [pushed] = machine.state.repositories["shop/web"].images
-    assert (pushed.actor, pushed.pushed_at_ms) == ("token:3fa9", machine.now_ms)
+    assert (pushed.actor, pushed.pushed_at_ms) == ("node:3fa9", machine.now_ms)
     assert snapshot.load(snapshot.dump(machine.state)) == machine.state
 
 

@@ -1,0 +1,140 @@
+"""The command line with a token of one application, beside a job of another."""
+
+from __future__ import annotations
+
+from collections.abc import AsyncIterator
+from pathlib import Path
+
+import pytest
+
+from cube.api.auth import Access
+from cube.model import commands as c
+from cube.model.apps import AppAction, ChangeApp
+from cube.model.stored import StoredKind
+from cube.model.trust import ApiToken, TokenRole, format_api_token, secret_hash
+from tests.builders import job_spec
+from tests.command_line import Done, cube
+from tests.fakes.blobs import FakeBlobs
+from tests.fakes.served import Served, served
+from tests.unit.cli.test_cli_image_archive import older
+from tests.unit.statemachine.test_apps import push
+
+TOKEN = ApiToken("0000000a", b"s" * 32)
+JOB = """
+name = "shop"
+type = "service"
+[groups.web]
+image = "shop/web:1"
+"""
+COMPOSE = """
+name: shop
+services:
+  web:
+    image: nginx
+    depends_on: [db]
+    volumes: ["./site.conf:/etc/site.conf:ro"]
+    secrets: [password]
+  db:
+    image: postgres
+    volumes: ["data:/data"]
+volumes:
+  data:
+secrets:
+  password: {file: password.txt}
+"""
+
+
+@pytest.fixture
+async def api() -> AsyncIterator[Served]:
+    async with served(access=Access(tokens=True), blobs=FakeBlobs()) as api:
+        world = api.world
+        world.do(c.CreateToken(TOKEN.id, secret_hash(TOKEN.secret), TokenRole.DEPLOYER, app="shop"))
+        world.do(ChangeApp("bank", AppAction.ASSIGN, ("job=bank",)))
+        world.do(ChangeApp("bank", AppAction.GRANT, ("allow=process",)))
+        world.running(job_spec("bank"), "n1")
+        world.do(c.StoreVersion(StoredKind.CONFIG, "bank.conf", b"canary", 6))
+        world.do(push("bank/web"))
+        yield api
+
+
+async def as_shop(api: Served, line: str, stdin: str | bytes = b"") -> Done:
+    return await cube(api, line, stdin=stdin, CUBE_TOKEN=format_api_token(TOKEN))
+
+
+async def succeed(api: Served, line: str, stdin: str | bytes = b"") -> str:
+    """Run a command that must succeed without showing the other application, and return its output."""
+    code, out, err = await as_shop(api, line, stdin)
+    assert (code, "bank" in out + err) == (0, False), (line, out, err)
+    return out
+
+
+async def test_token_pushes_deploys_inspects_and_rolls_back(api: Served) -> None:
+    await succeed(api, "image push -", older("shop/web:1"))
+    assert (await as_shop(api, "plan -", JOB)).code == 1  # there are changes
+    await succeed(api, "run --detach -", JOB)
+    await succeed(api, "ps shop")
+    api.world.assign("shop", "web", [0], "n1")
+    for line in ("ps", "status", "status shop", "job ls", "image ls", "events", "app ls"):
+        assert "shop" in await succeed(api, line), line
+    for line in (
+        "logs shop",
+        "why shop",
+        "node ls",
+        "node show n1",
+        "config ls",
+        "update shop --detach --env A=1",
+        "scale shop/web=2 --detach",
+        "rollback shop --detach",
+        "rm shop --yes --detach",
+    ):
+        await succeed(api, line)
+    assert api.world.state.job_named("shop") is None
+
+
+async def test_token_runs_compose_project_with_files_and_volume(
+    api: Served, tmp_path: Path
+) -> None:
+    for name, text in (("compose.yaml", COMPOSE), ("site.conf", "a"), ("password.txt", "b")):
+        (tmp_path / name).write_text(text)
+    for text in ("first", "second"):
+        (tmp_path / "site.conf").write_text(text)
+        planned = await as_shop(api, f"plan {tmp_path}/compose.yaml")
+        assert planned.code == 1 and "error" not in planned.err, planned
+        await succeed(api, f"run --detach {tmp_path}/compose.yaml")
+    assert (await as_shop(api, "volume ls")).err == "no volumes\n"
+    await succeed(api, "rm shop --yes --detach")
+
+
+@pytest.mark.parametrize(
+    ("line", "stdin", "code"),
+    [
+        ("status bank", "", 4),
+        ("logs bank", "", 4),
+        ("exec bank.web.0 -- id", "", 4),
+        ("task signal bank.web.0 SIGKILL", "", 4),
+        ("config show bank.conf", "", 4),
+        ("image show bank/web:1", "", 4),
+        ("rm bank --yes", "", 4),
+        ("stop bank", "", 4),
+        ("rollback bank", "", 4),
+        ("plan -", JOB.replace('"shop"', '"bank"'), 6),
+        ("run --yes --detach -", JOB.replace('"shop"', '"bank"'), 6),
+        ("run --detach -", JOB.replace("shop/", "bank/"), 6),
+        ("config set bank.conf -", "x", 6),
+        ("image push -", older("bank/web:1"), 6),
+        ("app grant shop config=bank.conf", "", 6),
+        ("token create --role deployer", "", 6),
+        ("top --once", "", 6),
+    ],
+    ids=lambda value: value if isinstance(value, str) and "\n" not in value else "",
+)
+async def test_command_outside_the_application_fails_and_changes_nothing(
+    api: Served, line: str, stdin: str | bytes, code: int
+) -> None:
+    before = api.world.state
+    done = await as_shop(api, line, stdin)
+    assert (done.code, done.out) == (code, ""), done.err
+    after = api.world.state
+    for field in ("jobs", "tasks", "stored", "repositories", "apps"):
+        assert getattr(after, field) == getattr(before, field)
+    assert not api.local_tasks.sessions and not api.local_tasks.signals
