@@ -232,7 +232,8 @@ def authorise(identity: Identity, role: Role, app_role: Role | None = None) -> N
         if app_role is None:
             raise Problem(
                 "forbidden",
-                f"{identity.actor} is limited to application {identity.app}, and this concerns the whole cluster",
+                f"{identity.actor} is limited to application {identity.app}, "
+                "and this concerns the whole cluster",
                 hint="use a token that was created without --app",
                 actor=identity.actor,
             )

@@ -28,7 +28,7 @@ async def list_apps(call: Call) -> Reply[Page[AppView]]:
 
 
 async def change_app(call: Call) -> Reply[AppView]:
-    """Grant, revoke, assign or release names of an application."""
+    """Change which names an application owns or was granted."""
     body, data = await read_json(call, AppBody)
     if len(body.names) > NAMES_PER_APP_MAX:
         raise invalid("names", f"must have at most {NAMES_PER_APP_MAX} entries")

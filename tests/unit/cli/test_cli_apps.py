@@ -138,3 +138,15 @@ async def test_command_outside_the_application_fails_and_changes_nothing(
     for field in ("jobs", "tasks", "stored", "repositories", "apps"):
         assert getattr(after, field) == getattr(before, field)
     assert not api.local_tasks.sessions and not api.local_tasks.signals
+
+
+async def test_registry_hides_images_and_blobs_of_other_applications(api: Served) -> None:
+    assert isinstance(api.shared.blobs, FakeBlobs)
+    digest = await api.shared.blobs.put(b"bank/web")
+    headers = {"Authorization": f"Bearer {format_api_token(TOKEN)}"}
+    for path in ("bank/web/manifests/1", f"bank/web/blobs/{digest}", f"shop/web/blobs/{digest}"):
+        async with api.client.get(f"/v2/{path}", headers=headers) as response:
+            assert response.status == 404, path
+    mount = f"/v2/shop/web/blobs/uploads/?mount={digest}&from=bank/web"
+    async with api.client.post(mount, headers=headers) as response:
+        assert response.status == 202  # an empty upload, not the mounted blob

@@ -106,7 +106,8 @@ DESTRUCTIVE_ROUTES = {
 # Routes behind the commands of DOES_NOT_ASK.
 HARMLESS_ROUTES = """
     DELETE /v1/cluster/join-tokens/{name}, DELETE /v1/tasks/{task}, POST /v1/cluster/join-tokens,
-    POST /v1/apps/{name}, POST /v1/cluster/rotate-keys, POST /v1/configs, POST /v1/deployments/{deployment}/fail,
+    POST /v1/apps/{name},
+    POST /v1/cluster/rotate-keys, POST /v1/configs, POST /v1/deployments/{deployment}/fail,
     POST /v1/deployments/{deployment}/pause, POST /v1/deployments/{deployment}/promote,
     POST /v1/deployments/{deployment}/resume, POST /v1/jobs/plan, POST /v1/jobs/validate,
     POST /v1/jobs/{job}/restart, POST /v1/jobs/{job}/run,
