@@ -19,6 +19,7 @@ from cube.api.handlers import job_tags
 from cube.api.handlers.jobs import read_job
 from cube.api.lookup import find_node
 from cube.model import commands
+from cube.model.apps import App, NameKind
 from cube.model.cluster import ClusterState, Job, JobVersion
 from cube.model.dryrun import DryRun, GroupEffect, JobEffect, Move
 from cube.model.ids import JobId
@@ -38,6 +39,7 @@ from cube.model.views.dry_runs import (
     NodePlanView,
     PlacementView,
 )
+from cube.statemachine.apps import free_names, not_owned
 
 ACTIONS = ("drain", "lose")
 STORED_MAX = GROUPS_MAX * MOUNTS_MAX  # more than a job can mount
@@ -60,7 +62,23 @@ async def plan_job(call: Call) -> Reply[JobPlanView]:
         same_images=same, tags=found.digests,
     )  # fmt: skip
     state = _with_stored(call.state, call.query.get("stored", ""))
+    if call.identity.app:
+        state = _with_new_names(call, state, spec)
     return await _foreseen(call, state, command, lambda found: _job_plan(state, spec, notes, found))
+
+
+def _with_new_names(call: Call, state: ClusterState, spec: JobSpec) -> ClusterState:
+    """Give the caller's application the names that `cube run` would take: a dry run has no actor.
+
+    Raise Problem if the job's name is not among them.
+    """
+    app, job = call.identity.app, NameKind.JOB.of(spec.name)
+    known = state.apps[app]
+    stored = (NameKind(one.kind.value).of(one.name) for one in state.stored.values())
+    owned = {*known.owned, *free_names(call.api.cluster.state(), app, (job, *stored))}
+    if job not in owned:
+        raise Problem("forbidden", not_owned(app, job))
+    return msgspec.structs.replace(state, apps={app: App(tuple(sorted(owned)), known.granted)})
 
 
 def _with_stored(state: ClusterState, text: str) -> ClusterState:
