@@ -1,7 +1,7 @@
 """An endpoint that is attached to the network like a container, for testing the path that tasks use.
 
-It is a UDP socket in a network namespace of its own. Only the socket keeps the namespace and its interface
-alive, so nothing is left when the agent ends.
+It is a set of UDP sockets in a network namespace of its own. Only they keep the namespace and its
+interface alive, so nothing is left when the agent ends.
 """
 
 from __future__ import annotations
@@ -25,6 +25,9 @@ from cube.network.values import NodeNetwork
 PORT = 7706
 PING, PONG = b"ping", b"pong"
 QUERY = b"\0\1\1\0\0\1\0\0\0\0\0\0\4cube\0\0\1\0\1"  # the A record of `cube` (RFC 1035, 4.1)
+# Firewalls let known connections pass, so each round uses another source port. The kernel forgets a UDP
+# exchange after 30 s, before its socket is used again.
+SENDERS = 12
 PACKET_BYTES_MAX = 512
 _CLONE_NEWNET = 0x40000000
 
@@ -35,23 +38,27 @@ class LinuxProbe:
     def __init__(self, interface: str, mac_address: Callable[[], str]) -> None:
         self.interface = interface
         self._mac_address = mac_address
-        self._socket: socket.socket | None = None
+        self._sockets: list[socket.socket] = []  # the first one answers, the others send in turn
+        self._turn = 0
         self._place = ("", 0)  # range and node number
         self._answered: set[int] = set()
 
     async def send(self, network: NodeNetwork, numbers: Collection[int]) -> None:
-        if self._socket is None or self._place != (network.range, network.number):
+        if not self._sockets or self._place != (network.range, network.number):
             self.close()
-            self._socket = await asyncio.to_thread(self._attach, network)
+            self._sockets = await asyncio.to_thread(self._attach, network)
             self._place = (network.range, network.number)
-            asyncio.get_running_loop().add_reader(self._socket, self._receive, self._socket)
+            for endpoint in self._sockets:
+                asyncio.get_running_loop().add_reader(endpoint, self._receive, endpoint)
         self._answered = set()
+        self._turn = self._turn % SENDERS + 1
+        sender = self._sockets[self._turn]
         try:
             for number in numbers:
                 if number == network.number:
-                    self._socket.sendto(QUERY, (gateway(network.range, number), NAMES_PORT))
+                    sender.sendto(QUERY, (gateway(network.range, number), NAMES_PORT))
                 else:
-                    self._socket.sendto(PING, (probe_address(network.range, number), PORT))
+                    sender.sendto(PING, (probe_address(network.range, number), PORT))
         except OSError as error:  # the parent interface was deleted, and ours with it
             self.close()
             raise Unavailable(f"cannot send a probe: {error.strerror}") from error
@@ -63,10 +70,10 @@ class LinuxProbe:
         return await asyncio.to_thread(host.suspected_firewall)
 
     def close(self) -> None:
-        if self._socket is not None:
-            asyncio.get_running_loop().remove_reader(self._socket)
-            self._socket.close()
-            self._socket = None
+        for endpoint in self._sockets:
+            asyncio.get_running_loop().remove_reader(endpoint)
+            endpoint.close()
+        self._sockets = []
 
     def _receive(self, endpoint: socket.socket) -> None:
         range_, own = self._place
@@ -76,16 +83,16 @@ class LinuxProbe:
             number = (octets[1] & 1) << 8 | octets[2]
             if sender == (gateway(range_, own), NAMES_PORT):
                 self._answered.add(own)
-            elif sender == (probe_address(range_, number), PORT):
+            elif sender[0] == probe_address(range_, number):
                 if data == PING:
                     endpoint.sendto(PONG, sender)
                 else:
                     self._answered.add(number)
 
-    def _attach(self, network: NodeNetwork) -> socket.socket:
+    def _attach(self, network: NodeNetwork) -> list[socket.socket]:
         try:
             with ThreadPoolExecutor(1) as pool:  # its thread stays in the namespace, and then ends
-                endpoint, namespace = pool.submit(_socket_in_new_namespace).result()
+                endpoints, namespace = pool.submit(_sockets_in_new_namespace).result()
         except OSError as error:
             raise Unavailable(f"cannot create a network namespace: {error.strerror}") from error
         path, gate = f"/proc/{os.getpid()}/fd/{namespace}", gateway(network.range, network.number)
@@ -99,17 +106,19 @@ class LinuxProbe:
             )
             run("nsenter", f"--net={path}", "ip", "-batch", "-", text=commands)
         except Unavailable:
-            endpoint.close()
+            for endpoint in endpoints:
+                endpoint.close()
             raise
         finally:
             os.close(namespace)
-        return endpoint
+        return endpoints
 
 
-def _socket_in_new_namespace() -> tuple[socket.socket, int]:
-    """Move this thread to a new network namespace, and return a socket in it and its descriptor."""
+def _sockets_in_new_namespace() -> tuple[list[socket.socket], int]:
+    """Move this thread to a new network namespace, and return sockets in it and its descriptor."""
     if ctypes.CDLL(None, use_errno=True).unshare(_CLONE_NEWNET):
         raise OSError(ctypes.get_errno(), os.strerror(ctypes.get_errno()))
-    endpoint = socket.socket(socket.AF_INET, socket.SOCK_DGRAM | socket.SOCK_NONBLOCK)
-    endpoint.bind(("", PORT))
-    return endpoint, os.open("/proc/thread-self/ns/net", os.O_RDONLY)
+    kind = socket.SOCK_DGRAM | socket.SOCK_NONBLOCK
+    endpoints = [socket.socket(socket.AF_INET, kind) for _ in range(1 + SENDERS)]
+    endpoints[0].bind(("", PORT))
+    return endpoints, os.open("/proc/thread-self/ns/net", os.O_RDONLY)
