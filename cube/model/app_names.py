@@ -11,6 +11,7 @@ from collections.abc import Iterator
 
 from cube.model.allowed import asks
 from cube.model.apps import NameKind
+from cube.model.images import DEFAULT_REGISTRY, canonical, repository
 from cube.model.ingress import sites_of
 from cube.model.repository import split_own
 from cube.model.servicename import split
@@ -18,7 +19,7 @@ from cube.model.spec import DriverName, GroupSpec, JobSpec, MountType, Protocol
 from cube.model.stored import refs_of
 
 PRIORITY_MAX = 50  # the default; a higher priority preempts the tasks of other jobs
-_IMAGE_ID = re.compile(r"sha256:[0-9a-f]+|[0-9a-f]{4,64}")
+_IMAGE_ID = re.compile(r"(sha256:)?[0-9a-f]{1,64}")  # an engine accepts even one digit
 
 
 def names_in(spec: JobSpec) -> list[str]:
@@ -34,6 +35,18 @@ def names_in(spec: JobSpec) -> list[str]:
     for group in spec.groups.values():
         names.update(_neighbours(spec.name, group), _on_host(group), _image(group.image))
     return sorted(names)
+
+
+def image_aliases(spec: JobSpec) -> list[str]:
+    """Return all names that a Docker Engine treats as equal to the spec's images, sorted.
+
+    An image that was built on a node as `web` is also `library/web` and `docker.io/web` there.
+    """
+    names: set[str] = set()
+    for image in filter(None, (group.image for group in spec.groups.values())):
+        path = repository(canonical(image)).removeprefix(f"{DEFAULT_REGISTRY}/")
+        names.update((path, path.removeprefix("library/")))
+    return sorted(map(NameKind.IMAGE.of, names))
 
 
 def _neighbours(job: str, group: GroupSpec) -> Iterator[str]:

@@ -5,7 +5,8 @@ refer only to names that the application owns or was granted, regardless of who 
 name that begins with the application's name becomes the application's at first use.
 
 `admit` runs before a command and `check_job` after it. Both may record new owners in the draft, which
-is discarded if the command is refused.
+is discarded if the command is refused. Cron runs, automatic rollbacks and new values of secrets need no
+command from the application, so they ask `revoked` or `is_withheld`.
 """
 
 from __future__ import annotations
@@ -15,7 +16,7 @@ from collections.abc import Iterable
 import msgspec
 
 from cube.model import commands as c
-from cube.model.app_names import names_in
+from cube.model.app_names import image_aliases, names_in
 from cube.model.apps import (
     APP_ACCEPTED,
     APPS_MAX,
@@ -56,7 +57,7 @@ def admit(draft: Draft, body: c.Body) -> Rejected | None:
         return _forbidden("the token was removed before the change was applied")
     if not token.app:
         return None
-    names = _changed_names(draft, body) if token.role is TokenRole.DEPLOYER else None
+    names = _changed_names(draft, body, token.app) if token.role is TokenRole.DEPLOYER else None
     if names is None:
         return _forbidden(f"this token of application {token.app} may not make this change")
     owned = draft.apps.get(token.app, App()).owned
@@ -87,6 +88,32 @@ def is_granted(draft: Draft, job: str, name: str) -> bool:
     return bool(app) and draft.apps[app].may_use(name)
 
 
+def is_withheld(draft: Draft, job: str, name: str) -> bool:
+    """Return whether the job belongs to an application that may not use the name."""
+    app = owner_of(draft.apps, NameKind.JOB.of(job))
+    return bool(app) and not draft.apps[app].may_use(name)
+
+
+def revoked(draft: Draft, spec: JobSpec | None) -> str:
+    """Return why a spec that was accepted earlier may not start again, or an empty string.
+
+    Images do not count: a version keeps its digests, and a push must not stop the jobs of others.
+    """
+    app = "" if spec is None else owner_of(draft.apps, NameKind.JOB.of(spec.name))
+    if spec is None or not app:
+        return ""
+    names = [name for name in names_in(spec) if split_name(name)[0] is not NameKind.IMAGE]
+    missing = [name for name in names if not draft.apps[app].may_use(name)]
+    return _not_granted(app, missing) if missing else ""
+
+
+def _not_granted(app: str, names: list[str]) -> str:
+    return (
+        f"application {app} may not use {listed(names, NAMED_MAX)}; an operator can allow it "
+        f"with `cube app grant {app} {' '.join(names[:NAMED_MAX])}`"
+    )
+
+
 def not_owned(app: str, name: str) -> str:
     """Word the refusal of a foreign name, without revealing its owner."""
     return (
@@ -95,7 +122,7 @@ def not_owned(app: str, name: str) -> str:
     )
 
 
-def _changed_names(draft: Draft, body: c.Body) -> list[str] | None:
+def _changed_names(draft: Draft, body: c.Body, app: str) -> list[str] | None:
     """Return the names that a command changes, or None if applications may not give the command."""
     if isinstance(body, _Starting | c.SteerDeployment | c.StopJob | c.DeleteJob):
         return [NameKind.JOB.of(body.job)]
@@ -105,7 +132,9 @@ def _changed_names(draft: Draft, body: c.Body) -> list[str] | None:
         case c.RestartTask() | c.StopTask():
             task = draft.base.tasks.get(body.task_id)
             job = None if task is None else draft.job(task.job_id)
-            return None if job is None else [NameKind.JOB.of(job.name)]
+            # The refusal of a foreign name would tell which job the task belongs to.
+            is_own = job is not None and owner_of(draft.apps, NameKind.JOB.of(job.name)) == app
+            return [] if is_own else None
         case c.StoreVersion():
             excepted = [NameKind.JOB.of(body.except_job)] if body.except_job else []
             return [NameKind(body.kind.value).of(body.name), *excepted]
@@ -119,10 +148,21 @@ def _changed_names(draft: Draft, body: c.Body) -> list[str] | None:
 
 def check_job(draft: Draft, body: c.Body) -> Rejected | None:
     """Refuse a command that has left a job with a spec that its application may not have."""
+    if isinstance(body, c.StoreVersion) and body.except_job:
+        # The files of a job are stored before the job is submitted.
+        name = NameKind(body.kind.value).of(body.name)
+        return _check_lookalike(draft, body.except_job, name)
     if not draft.apps or not isinstance(body, _Starting | c.SubmitJob):
         return None
     job = draft.job_named(body.spec.name if isinstance(body, c.SubmitJob) else body.job)
-    return None if job is None else _check_spec(draft, job.spec)
+    if job is None:
+        return None
+    if job.deployment is not None and job.deployment.is_open:
+        # Beside canaries, the other slots start with the version that the deployment began from.
+        base = job.deployment.from_version
+        if why := revoked(draft, job.spec_of(base)):
+            return _forbidden(f"the unfinished deployment still needs version {base}, and {why}")
+    return _check_spec(draft, job.spec)
 
 
 def _check_spec(draft: Draft, job: JobSpec) -> Rejected | None:
@@ -130,13 +170,15 @@ def _check_spec(draft: Draft, job: JobSpec) -> Rejected | None:
     names = [name for name in names_in(job) if not _is_public_image(draft, name)]
     if not app:
         return _check_unowned(draft, job, names)
+    names += [
+        name
+        for name in image_aliases(job)
+        if name not in names and not _is_public_image(draft, name)
+    ]
     wanted = [name for name in names if not draft.apps[app].may_use(name)]
     free = free_names(draft.base, app, wanted, job.name)
     if missing := [name for name in wanted if name not in free]:
-        return _forbidden(
-            f"application {app} may not use {listed(missing, NAMED_MAX)}; an operator can allow it "
-            f"with `cube app grant {app} {' '.join(missing[:NAMED_MAX])}`"
-        )
+        return _forbidden(_not_granted(app, missing))
     return _own(draft, app, free)
 
 
@@ -146,15 +188,32 @@ def _is_public_image(draft: Draft, name: str) -> bool:
 
 
 def _check_unowned(draft: Draft, job: JobSpec, names: list[str]) -> Rejected | None:
-    """Keep a job outside all applications from using an application's image or network by accident."""
+    """Keep a job outside all applications from using an application's names by accident."""
     for name in names:
-        is_implicit = name == NameKind.NETWORK.of(job.name) or split_name(name)[0] is NameKind.IMAGE
-        if is_implicit and (app := owner_of(draft.apps, name)):
+        if split_name(name)[0] is NameKind.IMAGE and (app := owner_of(draft.apps, name)):
             return _forbidden(
                 f"{name} belongs to application {app}, and job {job.name} does not; use another "
                 f"name (docker.io/… for a public image), or run `cube app assign {app} job={job.name}`"
             )
+        if refusal := _check_lookalike(draft, job.name, name):
+            return refusal
     return None
+
+
+def _check_lookalike(draft: Draft, job: str, name: str) -> Rejected | None:
+    """Refuse a name that looks like the job's own but belongs to an application that the job is not in.
+
+    Volume `eu_data` of the project `shop` and volume `data` of `shop_eu` have the same name.
+    """
+    if split_name(name)[0] is NameKind.JOB or not has_prefix(job, name.replace("_", "-")):
+        return None
+    app = owner_of(draft.apps, name)
+    if not app or app == owner_of(draft.apps, NameKind.JOB.of(job)):
+        return None
+    return _forbidden(
+        f"{name} belongs to application {app}, and job {job} does not; use another name, "
+        f"or run `cube app assign {app} job={job}`"
+    )
 
 
 def free_names(state: ClusterState, app: str, names: Iterable[str], job: str = "") -> list[str]:

@@ -23,7 +23,7 @@ from cube.model.deployment import (
 from cube.model.ids import JobId
 from cube.model.outcome import Done, Outcome, Rejected, RejectReason
 from cube.model.spec import VERSIONS_MAX, JobType
-from cube.statemachine import images, network, specs
+from cube.statemachine import apps, images, network, specs
 from cube.statemachine.draft import Draft
 
 
@@ -42,6 +42,8 @@ def add_version(
     from_version = last_stable(job)
     in_use = {task.version for task in draft.tasks_of_job(job.id) if not task.released}
     in_use.add(from_version)
+    if apps.revoked(draft, job.spec_of(from_version)):
+        from_version = 0  # no task of that version may be started again
     kept = [
         *(one for one in job.versions[: 1 - VERSIONS_MAX] if one.version in in_use),
         *job.versions[1 - VERSIONS_MAX :],
@@ -225,7 +227,7 @@ def _succeeded(draft: Draft, job: Job, deployment: Deployment) -> Job:
 def _roll_back(draft: Draft, job: Job, deployment: Deployment) -> Job | None:
     """None when there is nothing to go back to."""
     entry = job.entry_of(deployment.from_version) if deployment.may_go_back else None
-    if entry is None:
+    if entry is None or apps.revoked(draft, entry.spec):
         return None
     wanted = msgspec.structs.replace(
         entry,

@@ -28,7 +28,7 @@ from cube.model.outcome import Outcome, Rejected, RejectReason, RunStarted
 from cube.model.reasons import StopReason
 from cube.model.spec import JobSpec, JobType, Overlap
 from cube.model.units import format_duration, format_size
-from cube.statemachine import specs, stored
+from cube.statemachine import apps, specs, stored
 from cube.statemachine.draft import Draft
 from cube.statemachine.tasks import want
 
@@ -98,6 +98,7 @@ def step(draft: Draft, body: c.RunStep) -> None:
     cron = msgspec.structs.replace(job.cron, after_ms=body.scheduled_at_ms)
     cron = _with_room(draft, job, cron)
     refusal = overlap_refusal(cron, job.spec.cron.overlap) or _room_refusal(draft, job)
+    refusal = refusal or apps.revoked(draft, job.spec)
     if refusal or not body.starts:
         cron = _noted(
             cron, job.version, RunStatus.SKIPPED, body.scheduled_at_ms, body.missed + 1, refusal

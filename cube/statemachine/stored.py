@@ -10,6 +10,7 @@ from __future__ import annotations
 import msgspec
 
 from cube.model import commands as c
+from cube.model.apps import NameKind
 from cube.model.cluster import Job
 from cube.model.events import ConfigEvent, SecretEvent
 from cube.model.levels import KEPT_DATA
@@ -35,7 +36,7 @@ from cube.model.stored import (
 )
 from cube.model.units import listed
 from cube.statemachine import deployments, rotation
-from cube.statemachine.apps import shown_job
+from cube.statemachine.apps import is_withheld, shown_job
 from cube.statemachine.draft import Draft
 from cube.statemachine.volumes import follow_spec
 
@@ -198,6 +199,7 @@ def _roll(draft: Draft, ref: StoredRef, version: int, using: list[Job]) -> list[
         and not job.stopped
         and job.spec.type in _ROLLED
         and job.versions[-1].uses.get(ref.key, 0)
+        and not is_withheld(draft, job.name, NameKind(ref.kind.value).of(ref.name))
     ]
     jobs.sort(key=lambda job: job.name)
     reason = f"{ref} is at version {version}"

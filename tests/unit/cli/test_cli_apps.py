@@ -150,3 +150,9 @@ async def test_registry_hides_images_and_blobs_of_other_applications(api: Served
     mount = f"/v2/shop/web/blobs/uploads/?mount={digest}&from=bank/web"
     async with api.client.post(mount, headers=headers) as response:
         assert response.status == 202  # an empty upload, not the mounted blob
+
+
+def test_workflow_of_the_guide_builds_its_images() -> None:
+    # Without --build, the first run fails and later runs deploy the old image.
+    guide = (Path(__file__).parents[3] / "docs" / "applications.md").read_text()
+    assert "cube run --build compose.yaml" in guide

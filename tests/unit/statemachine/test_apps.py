@@ -4,11 +4,14 @@ from __future__ import annotations
 
 from typing import Any, get_args
 
+import msgspec
 import pytest
 
 from cube.model import commands as c
 from cube.model import spec as s
 from cube.model.apps import AppAction, ChangeApp
+from cube.model.cluster import Job
+from cube.model.deployment import DeploymentAction, DeploymentStatus, DeploymentStep
 from cube.model.ids import JobId
 from cube.model.outcome import Outcome, Rejected, RejectReason
 from cube.model.repository import Blob, PushedImage, digest_of
@@ -79,7 +82,8 @@ def machine() -> Machine:
     machine = Machine()
     token = c.CreateToken("0000000a", secret_hash(b"s"), TokenRole.DEPLOYER, app="shop")
     admin = submit("shop-admin", image="shop/base", networks=("shop_back",))
-    for body in (token, submit("bank"), admin, config("bank.conf"), push("bank/web")):
+    images = (push("bank/web"), push("vault"))
+    for body in (token, submit("bank"), admin, config("bank.conf"), *images):
         assert not isinstance(machine.do(body), Rejected)
     return machine
 
@@ -134,6 +138,12 @@ def test_token_cannot_change_other_names(machine: Machine, body: c.Body) -> None
         ({"env_services": {"BANK": "bank.web.80"}}, "job=bank"),
         ({"image": "bank/web:1"}, "image=bank/web"),
         ({"image": "localhost:7705/bank/web:1"}, "registry=localhost:7705"),
+        ({"image": "docker.io/bank/web:1"}, "image=bank/web"),
+        ({"image": "index.docker.io/bank/web"}, "image=bank/web"),
+        ({"image": "library/vault"}, "image=vault"),
+        ({"image": "docker.io/vault:1"}, "image=vault"),
+        ({"image": "3"}, "registry=local"),
+        ({"image": "sha256:3"}, "registry=local"),
         ({"ingress": ("bank.example.com",)}, "site=bank.example.com"),
         ({"ports": {"http": s.PortSpec(80, publish=8080)}}, "port=8080"),
         ({"driver": s.DriverName.PROCESS}, "allow=process"),
@@ -198,3 +208,104 @@ def test_jobs_of_an_application_share_a_granted_host(machine: Machine) -> None:
     machine.do(ChangeApp("shop", AppAction.GRANT, ("site=a.org",)))
     for body in (submit("shop", ingress=("a.org",)), submit("shop-api", ingress=("a.org/api",))):
         assert not isinstance(machine.do(body, actor=SHOP), Rejected)
+
+
+def shop_job(machine: Machine) -> Job:
+    found = machine.state.job_named("shop")
+    assert found is not None
+    return found
+
+
+def test_revoked_config_does_not_reach_a_running_job(machine: Machine) -> None:
+    machine.do(ChangeApp("shop", AppAction.GRANT, ("config=bank.conf",)))
+    mounts = (s.MountSpec(s.MountType.CONFIG, "/c", "bank.conf"),)
+    machine.do(submit("shop", mounts=mounts), actor=SHOP)
+    machine.do(c.StoreVersion(StoredKind.CONFIG, "bank.conf", b"2", 1))
+    machine.do(ChangeApp("shop", AppAction.REVOKE, ("config=bank.conf",)))
+    machine.do(c.StoreVersion(StoredKind.CONFIG, "bank.conf", b"3", 1))
+    assert shop_job(machine).versions[-1].uses == {"config/bank.conf": 2}
+
+
+def test_cron_job_with_revoked_grant_skips_its_runs(machine: Machine) -> None:
+    machine.do(ChangeApp("shop", AppAction.GRANT, ("allow=process",)))
+    body = submit("shop", driver=s.DriverName.PROCESS)
+    cron = s.CronSpec("* * * * *", overlap=s.Overlap.ALLOW)
+    spec = msgspec.structs.replace(body.spec, type=s.JobType.CRON, cron=cron)
+    machine.do(c.SubmitJob(spec, body.new_id), actor=SHOP)
+    for change in (push("nginx"), ChangeApp("shop", AppAction.REVOKE, ("allow=process",))):
+        machine.do(change)
+        before, machine.now_ms = machine.now_ms, machine.now_ms + 60_000
+        due = c.RunStep(body.new_id, 1, before, machine.now_ms, starts=True)
+        machine.do(c.ApplyPlan(machine.term, "seed", run_steps=(due,)))
+    state = shop_job(machine).cron
+    assert state is not None
+    assert [run.status.value for run in state.runs] == ["running", "skipped"]
+    assert "may not use allow=process" in state.runs[-1].message
+
+
+def verdict(machine: Machine, version: int, status: DeploymentStatus) -> c.ApplyPlan:
+    step = DeploymentStep("id-shop", version, status, "", roll_back=True)
+    return c.ApplyPlan(machine.term, "seed", deployments=(step,))
+
+
+def deploy_without_revoked_grant(machine: Machine, *, is_revoked_first: bool) -> None:
+    """Make a privileged version 1 stable, then revoke the grant and begin to deploy version 2."""
+    machine.do(ChangeApp("shop", AppAction.GRANT, ("allow=privileged",)))
+    machine.do(submit("shop", docker=s.DockerOptions(privileged=True)), actor=SHOP)
+    machine.do(verdict(machine, 1, DeploymentStatus.SUCCESSFUL))
+    revoke = ChangeApp("shop", AppAction.REVOKE, ("allow=privileged",))
+    for body in (revoke, submit("shop")) if is_revoked_first else (submit("shop"), revoke):
+        assert not isinstance(machine.do(body), Rejected)
+
+
+@pytest.mark.parametrize("is_revoked_first", [True, False])
+@pytest.mark.parametrize("is_by_hand", [True, False])
+def test_failed_deployment_does_not_bring_back_a_revoked_grant(
+    machine: Machine, is_revoked_first: bool, is_by_hand: bool
+) -> None:
+    deploy_without_revoked_grant(machine, is_revoked_first=is_revoked_first)
+    if is_by_hand:
+        machine.do(c.SteerDeployment("shop", 2, DeploymentAction.FAIL), actor=SHOP)
+    else:
+        machine.do(verdict(machine, 2, DeploymentStatus.FAILED))
+    after = shop_job(machine)
+    assert (after.version, after.deployments[-1].status) == (2, DeploymentStatus.FAILED)
+
+
+@pytest.mark.parametrize("is_revoked_first", [True, False])
+def test_started_job_has_no_revoked_version_to_run_beside_canaries(
+    machine: Machine, is_revoked_first: bool
+) -> None:
+    deploy_without_revoked_grant(machine, is_revoked_first=is_revoked_first)
+    machine.do(c.StopJob("shop"), actor=SHOP)
+    machine.do(c.StartJob("shop"), actor=SHOP)
+    after = shop_job(machine)
+    assert after.stopped or after.deployments[-1].from_version == 0
+
+
+@pytest.mark.parametrize(
+    "body",
+    [
+        submit("shop-eu", mounts=(s.MountSpec(s.MountType.VOLUME, "/d", "shop_eu_data"),)),
+        submit("shop-eu", networks=("shop-eu_back",)),
+        submit("shop-eu", mounts=(s.MountSpec(s.MountType.CONFIG, "/c", "shop-eu.conf"),)),
+        config("shop-eu.conf", "shop-eu"),
+    ],
+)
+def test_project_with_a_longer_name_does_not_share_the_applications_names(
+    machine: Machine, body: c.Body
+) -> None:
+    mounts = (s.MountSpec(s.MountType.VOLUME, "/d", "shop_eu_data"),)
+    machine.do(config("shop-eu.conf"), actor=SHOP)
+    machine.do(submit("shop", mounts=mounts, networks=("shop-eu_back",)), actor=SHOP)
+    assert is_forbidden(machine.do(body))
+    assert not isinstance(machine.do(submit("shop-backup", mounts=mounts)), Rejected)
+
+
+def test_refusal_of_a_foreign_task_does_not_name_its_job() -> None:
+    machine = Machine("n1")
+    machine.do(c.CreateToken("0000000a", secret_hash(b"s"), TokenRole.DEPLOYER, app="shop"))
+    task = machine.running(job("bank"))[0]
+    outcome = machine.do(c.StopTask(task.id), actor=SHOP)
+    assert isinstance(outcome, Rejected)
+    assert "bank" not in outcome.message
