@@ -27,6 +27,7 @@ from cube.api.fair_queue import READING_BYTES_MAX, THINKING_MAX, FairQueue
 from cube.api.lookup import NodesAt, nodes_by_member, nodes_in_order
 from cube.api.measures import Measures
 from cube.api.query import flag, integer
+from cube.api.registry_errors import IS_LOCAL
 from cube.api.render_tasks import RenderedTasks
 from cube.api.shares import Lane, Shares
 from cube.api.sign_in_codes import SignInCodes
@@ -249,7 +250,8 @@ class Call:
     def may_read_blob(self, digest: str) -> bool:
         """Return whether the blob is in an image that the caller sees, or its application has sent it."""
         app = self.identity.app
-        if not app or (app, digest) in self.api.sent_blobs:
+        # On loopback every blob is readable without a login, so an engine does not send it again.
+        if not app or self.request.app.get(IS_LOCAL) or (app, digest) in self.api.sent_blobs:
             return True
         images = (one for each in self.state.repositories.values() for one in each.images)
         return any(blob.digest == digest for image in images for blob in image.blobs)

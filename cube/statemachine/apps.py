@@ -33,6 +33,7 @@ from cube.model.apps import (
     split_name,
 )
 from cube.model.cluster import ClusterState
+from cube.model.images import digest_in
 from cube.model.levels import OWNERSHIP
 from cube.model.outcome import Done, Outcome, Rejected, RejectReason
 from cube.model.spec import JobSpec
@@ -170,16 +171,25 @@ def _check_spec(draft: Draft, job: JobSpec) -> Rejected | None:
     names = [name for name in names_in(job) if not _is_public_image(draft, name)]
     if not app:
         return _check_unowned(draft, job, names)
-    names += [
-        name
-        for name in image_aliases(job)
-        if name not in names and not _is_public_image(draft, name)
-    ]
+    names = sorted({*names, *_images_by_other_names(draft, draft.apps[app], job)})
     wanted = [name for name in names if not draft.apps[app].may_use(name)]
     free = free_names(draft.base, app, wanted, job.name)
     if missing := [name for name in wanted if name not in free]:
         return _forbidden(_not_granted(app, missing))
     return _own(draft, app, free)
+
+
+def _images_by_other_names(draft: Draft, app: App, job: JobSpec) -> list[str]:
+    """Return the cluster's repositories that a node would find under the names of the job's images."""
+    names = [name for name in image_aliases(job) if not _is_public_image(draft, name)]
+    # A node looks for a digest among all of its images, whichever name is written before it.
+    for digest in sorted({digest_in(group.image) for group in job.groups.values()} - {""}):
+        holders = [
+            NameKind.IMAGE.of(one.name) for one in draft.repositories.values() if one.image(digest)
+        ]
+        if holders and not any(map(app.may_use, holders)):
+            names.append(min(holders))
+    return names
 
 
 def _is_public_image(draft: Draft, name: str) -> bool:

@@ -6,10 +6,13 @@ from collections.abc import AsyncIterator
 from pathlib import Path
 
 import pytest
+from aiohttp.test_utils import TestClient, TestServer
 
+from cube.api.app import make_local_app
 from cube.api.auth import Access
 from cube.model import commands as c
 from cube.model.apps import AppAction, ChangeApp
+from cube.model.manifests import OCI_IMAGE
 from cube.model.stored import StoredKind
 from cube.model.trust import ApiToken, TokenRole, format_api_token, secret_hash
 from tests.builders import job_spec
@@ -150,6 +153,22 @@ async def test_registry_hides_images_and_blobs_of_other_applications(api: Served
     mount = f"/v2/shop/web/blobs/uploads/?mount={digest}&from=bank/web"
     async with api.client.post(mount, headers=headers) as response:
         assert response.status == 202  # an empty upload, not the mounted blob
+
+
+async def test_push_on_loopback_may_skip_a_blob_that_the_cluster_has(api: Served) -> None:
+    assert isinstance(api.shared.blobs, FakeBlobs)
+    digest = await api.shared.blobs.put(b"{}")
+    part = {"mediaType": "application/vnd.oci.image.config.v1+json", "digest": digest, "size": 2}
+    manifest = {"schemaVersion": 2, "mediaType": OCI_IMAGE, "config": part, "layers": []}
+    headers = {"Authorization": f"Bearer {format_api_token(TOKEN)}", "Content-Type": OCI_IMAGE}
+    path = "/v2/shop/web/manifests/1"
+    async with api.client.put(path, json=manifest, headers=headers) as response:
+        assert "MANIFEST_BLOB_UNKNOWN" in await response.text()
+    async with TestClient(TestServer(make_local_app(api.client.app))) as local:
+        async with local.head(f"/v2/shop/web/blobs/{digest}", headers=headers) as response:
+            assert response.status == 200
+        async with local.put(path, json=manifest, headers=headers) as response:
+            assert response.status == 201
 
 
 def test_workflow_of_the_guide_builds_its_images() -> None:

@@ -142,6 +142,7 @@ def test_token_cannot_change_other_names(machine: Machine, body: c.Body) -> None
         ({"image": "index.docker.io/bank/web"}, "image=bank/web"),
         ({"image": "library/vault"}, "image=vault"),
         ({"image": "docker.io/vault:1"}, "image=vault"),
+        ({"image": f"nginx@{digest_of(b'vault')}"}, "image=vault"),
         ({"image": "3"}, "registry=local"),
         ({"image": "sha256:3"}, "registry=local"),
         ({"ingress": ("bank.example.com",)}, "site=bank.example.com"),
@@ -309,3 +310,9 @@ def test_refusal_of_a_foreign_task_does_not_name_its_job() -> None:
     outcome = machine.do(c.StopTask(task.id), actor=SHOP)
     assert isinstance(outcome, Rejected)
     assert "bank" not in outcome.message
+
+
+def test_digest_that_the_application_has_too_needs_no_grant(machine: Machine) -> None:
+    same = msgspec.structs.replace(push("vault"), repository="shop/vault")
+    for body in (same, submit("shop", image=f"shop/vault@{same.image.digest}")):
+        assert not isinstance(machine.do(body, actor=SHOP), Rejected)
