@@ -84,12 +84,12 @@ def nothing_arrives(lab: Lab) -> Iterator[None]:
     assert lab.talk.heard[before:] == [GATE1, GATE1, CLIENT]
 
 
-def datagram(source: str, target: str) -> bytes:
-    """Return an IPv4 packet with a UDP datagram for PORT (RFC 791, RFC 768)."""
+def datagram(source: str, target: str, port: int = PORT, data: bytes = b"?") -> bytes:
+    """Return an IPv4 packet with a UDP datagram (RFC 791, RFC 768)."""
     addresses = socket.inet_aton(source) + socket.inet_aton(target)
-    header = struct.pack("!BBHHHBBH", 0x45, 0, 29, 0, 0, 64, 17, 0) + addresses
+    header = struct.pack("!BBHHHBBH", 0x45, 0, 28 + len(data), 0, 0, 64, 17, 0) + addresses
     checksum = 0xFFFF - sum(struct.unpack("!10H", header)) % 0xFFFF
-    udp = struct.pack("!HHHH", 4444, PORT, 9, 0) + b"?"
+    udp = struct.pack("!HHHH", 4444, port, 8 + len(data), 0) + data
     return header[:10] + struct.pack("!H", checksum) + addresses + udp
 
 
@@ -150,6 +150,16 @@ def test_forged_tunnel_packets_are_dropped(lab: Lab, source: int | str) -> None:
         for target in ((GATE2, INBOUND_PORT), (lab.address(2), TUNNEL_PORT)):
             with contextlib.suppress(PermissionError):  # a local sender is told of the drop
                 udp.sendto(forged, target)
+
+
+def test_bridge_container_cannot_pose_as_another_node(lab: Lab) -> None:
+    """Its own host receives the packet, so NAT does not replace the forged source."""
+    forged = struct.pack("!II", 0x08 << 24, 1 << 8) + frame(mac(2), mac(1), datagram(GATE2, DB1))
+    lab.run(1, "sysctl", "-qw", "net.ipv4.conf.docker0.rp_filter=2")  # systemd's default
+    kind = (socket.AF_INET, socket.SOCK_RAW, socket.IPPROTO_RAW)
+    with nothing_arrives(lab), open_socket(lab, "bridge", *kind) as raw:
+        for target in (lab.address(1), "172.17.0.1"):
+            raw.sendto(datagram(lab.address(2), target, TUNNEL_PORT, forged), (target, 0))
 
 
 def test_packet_mark_set_by_a_task_has_no_effect(lab: Lab) -> None:
@@ -218,3 +228,15 @@ def test_docker_user_rules_hold_if_the_agent_starts_after_docker(lab: Lab) -> No
     finally:
         lab.run(1, "iptables", "-F", "DOCKER-USER")
     until(lambda: lab.ask_udp("clients", lab.address(1), 8080).startswith("2t2 "))
+
+
+def test_container_started_during_a_downgrade_keeps_its_network(lab: Lab) -> None:
+    """Release 0.2.0 writes a table without bindings, and need not write network.json."""
+    gate = lab.names(2).gateway
+    lab.nodes[2].kill()
+    lab.run(2, "ip", "neigh", "flush", "dev", gate, "nud", "permanent")
+    lab.run(2, "nft", f"flush chain inet {gate} entry; delete set inet {gate} bound")
+    lab.run("2t2", "ip", "link", "set", "eth0", "address", "02:42:0a:d4:02:02")
+    lab.start(2)
+    lab.apply(2)
+    assert set(lab.ask("1t2", DB2, timeout_s=SILENCE_S * 5)) == {f"2t2 saw {WEB}"}

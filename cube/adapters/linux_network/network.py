@@ -154,7 +154,7 @@ class LinuxNetwork:
                 self._remove_forgotten(names)
                 made = Made(names.interface, names.number, unbound=())
                 self._disk.replace(MADE, msgspec.json.encode(made))
-            if made.unbound is None:
+            if made.unbound is None or (self._table is None and _was_downgraded(names)):
                 older = tuple(task.task_id for task in wanted.local_tasks)
                 made = msgspec.structs.replace(made, unbound=older)
                 self._disk.replace(MADE, msgspec.json.encode(made))
@@ -267,6 +267,11 @@ def _reason_against() -> str:
         return "the agent is not running as root"
     missing = sorted({PACKAGES[program] for program in NEEDED if find(program) is None})
     return f"install {' '.join(missing)}" if missing else ""
+
+
+def _was_downgraded(names: Names) -> bool:
+    """Return whether an older release ran last. It may have left our network.json as it was."""
+    return rules.lacks_bindings(attempt("nft", "list", "table", "inet", names.gateway).stdout)
 
 
 def _seen(names: Names) -> links.Seen:

@@ -79,6 +79,11 @@ def drop(name: str) -> str:
     return "".join(f"table {kind} {name}\ndelete table {kind} {name}\n" for kind in ("inet", "ip"))
 
 
+def lacks_bindings(listed: str) -> bool:
+    """Return whether this output of `nft list table` shows a table that release 0.2.0 wrote."""
+    return bool(listed) and "set bound {" not in listed
+
+
 def _entry(wanted: NodeNetwork, names: Names, ours: str) -> str:
     """Return the checks of addresses that every later rule, here and on other nodes, relies on.
 
@@ -103,15 +108,22 @@ def _forged_tunnels(wanted: NodeNetwork, names: Names, port: int) -> str:
 
     VXLAN is trusted by source address, which containers (through NAT) and local accounts share with the
     kernel. An outer packet inherits the mark of its inner packet, and an account cannot set marks.
+    A container on an engine's bridge can also forge a node's address towards its own host, so such a
+    packet must arrive on the interface that leads to that node.
     """
     matches = [f"ip daddr @gateways udp dport {INBOUND_PORT}"]
+    wrong_interface = ""
     if wanted.transport is Transport.PLAIN:
         ports = ", ".join(map(str, sorted({port, *(peer.port for peer in wanted.peers)})))
         matches.append(f"ip daddr != {wanted.range} udp dport {{ {ports} }}")
+        wrong_interface = f"iifname != lo udp dport {port} fib saddr . iif oif missing drop"
     drops = "\n    ".join(f"{match} drop" for match in matches)
     return f"""
   chain tunnel_ports {{
     {drops}
+  }}
+  chain from_tunnel {{ type filter hook prerouting priority raw - 5;
+    {wrong_interface}
   }}
   chain forwarded_to_tunnel {{ type filter hook forward priority filter - 10;
     jump tunnel_ports
