@@ -30,6 +30,7 @@ class TokenBody(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     role: TokenRole
     lifetime: Duration | None = None
     description: str = ""
+    app: str = ""  # limits the token to this application
 
 
 class RevokeBody(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
@@ -52,6 +53,7 @@ def _view(token: TokenRecord) -> TokenView:
         description=token.description,
         created_at=rfc3339(token.created_at_ms),
         expires_at=rfc3339(token.expires_at_ms),
+        app=token.app,
     )
 
 
@@ -75,6 +77,7 @@ async def create_token(call: Call) -> Reply[TokenMade]:
         lifetime_ms(body.lifetime),
         body.description,
         call.api.tokens.token_key(token.secret),
+        body.app,
     )
     proposed = await call.propose(command, data)
     made = call.state.trust.tokens.get(token.id)
