@@ -88,6 +88,7 @@ class Planner:
             services=tuple([service for part in parts for service in part.services]),
             published=self._published(state),
             host_ports=tuple([port for part in parts for port in part.host_ports]),
+            outside_nodes=_outside_nodes(state.nodes.values()),
             loopback_ports=tuple([port for part in parts for port in part.loopback_ports]),
             process_ports=tuple(sorted([port for part in parts for port in part.process_ports])),
             local_tasks=tuple([task for part in parts for task in part.local_tasks]),
@@ -128,6 +129,12 @@ class Planner:
 
 def _takes_part(node: Node) -> bool:
     return bool(node.number) and node.facts.mesh.has_addresses
+
+
+def _outside_nodes(nodes: Iterable[Node]) -> tuple[str, ...]:
+    """Return the addresses of the nodes that reach tasks only by host ports."""
+    members = [node for node in nodes if node.status is not NodeStatus.LEFT]
+    return tuple(sorted({node.facts.advertise for node in members if not _takes_part(node)}))
 
 
 def places_of(state: ClusterState, me: Node, suspects: frozenset[NodeId]) -> dict[NodeId, MeshNode]:

@@ -130,6 +130,8 @@ class NodeNetwork(msgspec.Struct, frozen=True, kw_only=True):
     services: tuple[Service, ...] = ()
     published: tuple[PublishedPort, ...] = ()
     host_ports: tuple[HostPort, ...] = ()
+    # Advertise addresses of nodes without this network. Their proxies need the private host ports.
+    outside_nodes: tuple[str, ...] = ()
     loopback_ports: tuple[HostPort, ...] = ()  # for this host's own programs alone
     # Host ports of this node's processes: at the gateway's address, tasks of all nodes may reach them.
     process_ports: tuple[tuple[Protocol, int], ...] = ()

@@ -214,6 +214,20 @@ def test_private_host_port_is_open_to_its_own_host_only(lab: Lab) -> None:
         assert set(lab.ask(source, lab.address(1), 9002)) == {"ConnectionRefusedError"}
 
 
+def test_private_host_port_is_open_to_a_node_without_the_network(lab: Lab) -> None:
+    """The proxy of such a node has no other way to the tasks of a site."""
+    port = HostPort(Protocol.TCP, 9002, Endpoint(WEB, PORT), is_private=True)
+    lab.cluster.host_ports = {1: (port,)}
+    lab.cluster.outside_nodes = (CLIENT, "fd00::1")
+    try:
+        lab.apply()
+        assert set(lab.ask("clients", lab.address(1), 9002)) == {f"1t2 saw {CLIENT}"}
+        assert set(lab.ask("bridge", lab.address(1), 9002)) == {"ConnectionRefusedError"}
+    finally:
+        lab.cluster.outside_nodes = ()
+        lab.apply()
+
+
 def test_docker_user_rules_hold_if_the_agent_starts_after_docker(lab: Lab) -> None:
     """The jump is behind Cube's rule at first, where older releases left it."""
     lab.run(1, "iptables", "-N", "DOCKER-USER")

@@ -160,7 +160,7 @@ class LinuxNetwork:
                 self._disk.replace(MADE, msgspec.json.encode(made))
             macs = self._mac_addresses(wanted, made.unbound or ())
             self._names = names
-            found = msgspec.structs.replace(wanted, peers=tuple(map(_found, wanted.peers)))
+            found = _resolved(wanted)
             own = host.ip_of(wanted.address)
             at = own if host.is_local(own) else gateway(wanted.range, wanted.number)
             is_moved = is_whole or _ways(before) != _ways(wanted)
@@ -298,6 +298,14 @@ def _within_reach(wanted: NodeNetwork, has_tunnel: bool) -> NodeNetwork:
         for peer in wanted.peers
     ]
     return msgspec.structs.replace(wanted, peers=tuple(peers))
+
+
+def _resolved(wanted: NodeNetwork) -> NodeNetwork:
+    """Return the plan with IP addresses in place of host names."""
+    addresses = {host.ip_of(name) for name in wanted.outside_nodes}
+    outside = tuple(sorted(one for one in addresses if one and ":" not in one))
+    peers = tuple(map(_found, wanted.peers))
+    return msgspec.structs.replace(wanted, peers=peers, outside_nodes=outside)
 
 
 def _found(peer: Peer) -> Peer:

@@ -175,6 +175,7 @@ def _to(wanted: NodeNetwork, inbound: str, processes_at: str) -> str:
   chain prerouting {{ type nat hook prerouting priority dstnat - 5;
     ip daddr {gate} meta l4proto {{ tcp, udp }} th dport {NAMES_PORT} goto names
     {processes if processes_at != gate else ""}
+    ip saddr @outside_nodes {local} map @private_ports
     jump to_task
   }}
   chain output {{ type nat hook output priority -105;

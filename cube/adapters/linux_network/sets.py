@@ -56,6 +56,7 @@ def filled(
         ports = [one for one in wanted.host_ports if one.is_private is is_private]
         host = [f"{one.protocol} . {one.port} : {_at(one.endpoint)}" for one in ports]
         yield Filled("map", name, f"typeof {port} : {at}", host)
+    yield Filled("set", "outside_nodes", "type ipv4_addr", list(wanted.outside_nodes))
     loopback = [
         f"{one.address} . {one.protocol} . {one.port} : {_at(one.endpoint)}"
         for one in wanted.loopback_ports

@@ -51,6 +51,7 @@ def test_a_node_without_addresses_takes_no_part_and_is_nobodys_peer(mesh: Mesh) 
     cluster = MeshCluster("n1", mesh_facts("n2", mesh=mesh))
     assert cluster.maybe_plan("n2") is None
     assert cluster.plan("n1").peers == ()
+    assert cluster.plan("n1").outside_nodes == ("host-n2",)
 
 
 def test_no_network_no_plan() -> None:
