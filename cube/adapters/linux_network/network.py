@@ -154,13 +154,13 @@ class LinuxNetwork:
                 self._remove_forgotten(names)
                 made = Made(names.interface, names.number, unbound=())
                 self._disk.replace(MADE, msgspec.json.encode(made))
-            if made.unbound is None:
+            if made.unbound is None or (self._table is None and _was_downgraded(names)):
                 older = tuple(task.task_id for task in wanted.local_tasks)
                 made = msgspec.structs.replace(made, unbound=older)
                 self._disk.replace(MADE, msgspec.json.encode(made))
             macs = self._mac_addresses(wanted, made.unbound or ())
             self._names = names
-            found = msgspec.structs.replace(wanted, peers=tuple(map(_found, wanted.peers)))
+            found = _resolved(wanted)
             own = host.ip_of(wanted.address)
             at = own if host.is_local(own) else gateway(wanted.range, wanted.number)
             is_moved = is_whole or _ways(before) != _ways(wanted)
@@ -269,6 +269,11 @@ def _reason_against() -> str:
     return f"install {' '.join(missing)}" if missing else ""
 
 
+def _was_downgraded(names: Names) -> bool:
+    """Return whether an older release ran last. It may have left our network.json as it was."""
+    return rules.lacks_bindings(attempt("nft", "list", "table", "inet", names.gateway).stdout)
+
+
 def _seen(names: Names) -> links.Seen:
     routes = attempt(*seen.ROUTES).stdout  # fails when there is no table yet
     return seen.seen(names, run(*seen.LINKS), routes, run(*seen.RULES))
@@ -293,6 +298,14 @@ def _within_reach(wanted: NodeNetwork, has_tunnel: bool) -> NodeNetwork:
         for peer in wanted.peers
     ]
     return msgspec.structs.replace(wanted, peers=tuple(peers))
+
+
+def _resolved(wanted: NodeNetwork) -> NodeNetwork:
+    """Return the plan with IP addresses in place of host names."""
+    addresses = {host.ip_of(name) for name in wanted.outside_nodes}
+    outside = tuple(sorted(one for one in addresses if one and ":" not in one))
+    peers = tuple(map(_found, wanted.peers))
+    return msgspec.structs.replace(wanted, peers=peers, outside_nodes=outside)
 
 
 def _found(peer: Peer) -> Peer:
