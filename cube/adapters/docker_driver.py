@@ -24,8 +24,9 @@ from cube.adapters.docker_engine.file_mounts import FileMounts
 from cube.adapters.docker_engine.files import open_files
 from cube.adapters.docker_engine.health import Standing, standing_of
 from cube.adapters.docker_engine.images import Images
-from cube.adapters.docker_engine.marks import Found, Marks, gone, network_names
+from cube.adapters.docker_engine.marks import Found, Marks, Raw, gone, network_names
 from cube.adapters.docker_engine.output import LogRequest, read_output
+from cube.adapters.docker_engine.parent_group import ParentGroup, start_below
 from cube.adapters.docker_engine.reaping import reap
 from cube.adapters.docker_engine.request import check_allowed, container_config
 from cube.adapters.docker_engine.revived import Revived
@@ -98,6 +99,7 @@ class DockerDriver:
         self._ends = Ends(lambda: self._engine, clock.now_ms)
         self._stops = Stops(self._marks, self._ends, self.inspect, clock)
         self._revived = Revived(lambda: self._engine)
+        self._parent_group = ParentGroup(lambda: self._engine)
         self._observer: asyncio.Task[None] | None = None
         self._ending: asyncio.Task[None] | None = None
         self._sweeping: asyncio.Task[None] | None = None
@@ -151,6 +153,7 @@ class DockerDriver:
                 task.cancel()
                 await asyncio.wait({task})
         await self._revived.close()
+        await self._parent_group.close()
         if self._events is not None:
             await self._events.close()
         if self._maybe_engine is not None:
@@ -244,6 +247,7 @@ class DockerDriver:
                 seen = await self._start(launch)
             finally:
                 self._starting.discard(identity)
+                self._parent_group.update_soon()
             self._forget_told(launch.task_id)
             self._told[identity] = standing_of(seen)
             self._attempts[launch.task_id] = launch.attempt
@@ -273,9 +277,13 @@ class DockerDriver:
             raise DriverFailed("network_not_ready", str(error), transient=True) from error
         config = container_config(launch, self._marks, self._settings, facts["log_driver"], mac)
         config["Image"] = image
+        parent = self._parent_group.name(facts)
 
         def start(client: Client) -> Observation:
-            seen = containers.start(client, self._marks, launch, config, is_first=is_first)
+            def start_with(request: Raw) -> Observation:
+                return containers.start(client, self._marks, launch, request, is_first=is_first)
+
+            seen = start_below(parent, config, start_with)
             if identities is not None:
                 inspected = containers.find(client, self._marks, launch.task_id, launch.attempt)
                 mesh.confine(identities, inspected)
@@ -460,6 +468,7 @@ class DockerDriver:
 
     def _on_event(self, task_id: TaskId, attempt: int) -> None:
         self._stops.on_event(task_id, attempt)
+        self._parent_group.update_soon()
         if len(self._pending) < PENDING_MAX:
             self._pending[task_id, attempt] = None
         else:
@@ -510,6 +519,7 @@ class DockerDriver:
             known = self._attempts.get(one.task_id, 0)
             self._attempts[one.task_id] = max(known, one.attempt)
         self._is_listed = True
+        self._parent_group.update_soon()
 
     def _tell(self, seen: Observation) -> None:
         """Of attempts that were told before, or are being started; others are nobody's concern:

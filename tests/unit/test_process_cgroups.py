@@ -69,7 +69,7 @@ def test_version_2_has_one_group_and_passes_the_controllers_down(tmp_path: Path)
     made = groups.create("task.1", LIMITS)
     assert made == [str(tmp_path / "cube/node-1/task.1")]
     assert written(made[0]) == {
-        "cpu.weight": "10",
+        "cpu.weight": "25",
         "cpu.max": "150000 100000",
         "memory.low": str(64 << 20),
         "memory.max": str(128 << 20),
@@ -85,10 +85,10 @@ def test_version_2_does_with_the_controllers_that_are_offered(tmp_path: Path) ->
     assert written(groups.create("task.1", LIMITS)[0]) == {"pids.max": "100"}
 
 
-def test_no_limit_writes_nothing(tmp_path: Path) -> None:
+def test_version_2_task_without_reservation_gets_only_the_least_weight(tmp_path: Path) -> None:
     (tmp_path / "cgroup.controllers").write_text("cpu memory pids")
     made = detect(tmp_path, "cube", "node-1").create("task.1", UNLIMITED)
-    assert written(made[0]) == {}
+    assert written(made[0]) == {"cpu.weight": "1"}
 
 
 def test_a_host_without_groups_says_why(tmp_path: Path) -> None:
@@ -111,8 +111,8 @@ def test_a_host_that_does_not_let_us_says_why(tmp_path: Path) -> None:
     ("cpu_milli", "wanted_shares", "wanted_weight"),
     [
         (1, 2, 1),
-        (100, 102, 4),
-        (1000, 1024, 39),
+        (100, 102, 10),
+        (1000, 1024, 100),
         (256_000, 262_144, 10_000),
         (10**9, 262_144, 10_000),
     ],
@@ -169,3 +169,16 @@ def test_version_2_parents_protect_the_memory_that_their_tasks_reserve(tmp_path:
     second.create("task.3", LIMITS)
     assert (tmp_path / "cube/node-1/memory.low").read_text() == str(128 << 20)
     assert (tmp_path / "cube/memory.low").read_text() == str(192 << 20)
+
+
+def test_version_2_parents_weigh_as_much_as_their_tasks(tmp_path: Path) -> None:
+    (tmp_path / "cgroup.controllers").write_text("cpu")
+    first, second, _ = (detect(tmp_path, "cube", f"node-{number}") for number in (1, 2, 3))
+    first.create("task.1", LIMITS)
+    first.create("task.2", LIMITS)
+    second.create("task.3", LIMITS)
+    parents = ("cube/node-1", "cube/node-2", "cube/node-3", "cube")
+    weights = [(tmp_path / parent / "cpu.weight").read_text() for parent in parents]
+    assert weights == ["50", "25", "1", "75"]
+    second.create("task.4", msgspec.structs.replace(LIMITS, cpu_milli=200_000))
+    assert (tmp_path / "cube/cpu.weight").read_text() == "10000"

@@ -123,7 +123,7 @@ def listing(client: Client, marks: Marks, task_id: TaskId | None = None) -> list
 
 
 def start(
-    client: Client, marks: Marks, launch: Launch, config: dict[str, object], *, is_first: bool
+    client: Client, marks: Marks, launch: Launch, config: Raw, *, is_first: bool
 ) -> Observation:
     """It runs, or ran already. Three requests when `is_first`: nothing of the task is here yet."""
     older = [] if is_first else _replaced_by(client, marks, launch)
@@ -134,9 +134,7 @@ def start(
     return look(client, marks, launch.task_id, launch.attempt)
 
 
-def _create(
-    client: Client, marks: Marks, launch: Launch, config: dict[str, object]
-) -> tuple[str, str]:
+def _create(client: Client, marks: Marks, launch: Launch, config: Raw) -> tuple[str, str]:
     """Id and status of the attempt's container: a new one, or the one that has its name already."""
     name = container_name(launch.task_id, launch.attempt)
     for _ in range(NAME_TRIES):

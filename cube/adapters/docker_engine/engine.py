@@ -282,6 +282,8 @@ def _read_facts(client: Client) -> dict[str, str]:
         "version": str(info.get("ServerVersion", "")),
         "api_version": str(client.api_version),
         "cgroup": str(info.get("CgroupVersion", "")),
+        "cgroup_driver": str(info.get("CgroupDriver", "")),
+        "hostname": str(info.get("Name", "")),
         "storage": str(info.get("Driver", "")),
         "os": str(info.get("OSType", "")),
         "arch": str(info.get("Architecture", "")),

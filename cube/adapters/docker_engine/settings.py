@@ -7,6 +7,8 @@ from dataclasses import dataclass
 
 import msgspec
 
+CONTAINERS_GROUP = "cube.slice"  # the parent of containers on cgroup v2
+
 
 class DockerSettings(msgspec.Struct, frozen=True, kw_only=True):
     """`host` None: DOCKER_HOST and its companions, else the default socket."""

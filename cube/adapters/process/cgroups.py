@@ -10,10 +10,11 @@ from __future__ import annotations
 import contextlib
 import errno
 import os
+import threading
 from collections.abc import Iterator
 from pathlib import Path
 
-from cube.adapters.process.host import cgroup_pids, remove_cgroups
+from cube.adapters.process.host import cgroup_pids, read_text, remove_cgroups
 from cube.adapters.process.records import SAFE_ID
 from cube.model.errors import DriverFailed
 from cube.model.launch import Launch
@@ -22,6 +23,8 @@ CONTROLLERS = ("cpu", "memory", "pids")
 PERIOD_US = 100_000  # the kernel's default for both versions
 QUOTA_MIN_US = 1000  # the kernel refuses less
 SHARES_MIN, SHARES_MAX = 2, 262_144
+WEIGHT_MIN, WEIGHT_MAX = 1, 10_000
+WEIGHT_PER_CORE = 100  # the default of a group, and so of all system services together
 
 
 class Cgroups:
@@ -38,6 +41,7 @@ class Cgroups:
         self.homes = homes
         self.controllers = controllers
         self.reason = reason
+        self._parents_lock = threading.Lock()  # an older sum must not overwrite a newer one
 
     def homes_of(self, node_id: str) -> list[Path]:
         """Where another node of this host has its groups, if it has any."""
@@ -72,22 +76,26 @@ class Cgroups:
                 ):
                     continue
                 _write(directory / file, value, is_optional=is_optional)
-        self._protect_parents()
+        self.update_parents()
         return made
 
-    def _protect_parents(self) -> None:
-        """Set `memory.low` of the node's group and of Cube's to the sum of their children's.
+    def update_parents(self) -> None:
+        """Give the node's group and Cube's the sum of their tasks' weights and protected memory.
 
-        On version 2, a group is protected only as far as its parents are. A failure costs only
-        that protection until the next change, so it does not stop a task.
+        On version 2, a group is weighed only against its siblings, and protected only as far as its
+        parents are. A failure leaves the old values until the next change, and stops no task.
         """
-        if self.version != "2" or "memory" not in self.controllers:
+        if self.version != "2":
             return
         home = self.homes[""]
-        for parent in (home, home.parent):
-            with contextlib.suppress(OSError, ValueError):
-                total_bytes = sum(int(file.read_text()) for file in parent.glob("*/memory.low"))
-                (parent / "memory.low").write_text(str(total_bytes))
+        with self._parents_lock:
+            for parent, tasks in ((home, "*"), (home.parent, "*/*")):
+                if "cpu" in self.controllers:
+                    total = min(max(_sum(parent, f"{tasks}/cpu.weight"), WEIGHT_MIN), WEIGHT_MAX)
+                    _write(parent / "cpu.weight", str(total), is_optional=True)
+                if "memory" in self.controllers:
+                    total = _sum(parent, f"{tasks}/memory.low")
+                    _write(parent / "memory.low", str(total), is_optional=True)
 
     def leftovers(self) -> Iterator[str]:
         """Names of all groups of this node."""
@@ -100,7 +108,7 @@ class Cgroups:
     def remove(self, name: str) -> None:
         """Gone, unless something lives in it."""
         remove_cgroups(self.directories(name))
-        self._protect_parents()
+        self.update_parents()
 
     def remove_homes(self) -> None:
         """The node's own directories are gone, unless a group is left in them."""
@@ -149,7 +157,9 @@ def _detect_v2(root: Path, parent: str, node_id: str) -> Cgroups:
                 _write(above / "cgroup.subtree_control", f"+{controller}", is_optional=False)
     except OSError as error:
         return none(f"cannot use {home}: {error.strerror}")
-    return Cgroups("2", {"": home}, usable, "")
+    groups = Cgroups("2", {"": home}, usable, "")
+    groups.update_parents()  # tasks may have ended while no agent ran
+    return groups
 
 
 def _settings_v1(launch: Launch) -> list[tuple[str, str, bool]]:
@@ -171,9 +181,8 @@ def _settings_v1(launch: Launch) -> list[tuple[str, str, bool]]:
 
 
 def _settings_v2(launch: Launch) -> list[tuple[str, str, bool]]:
-    wanted = []
-    if launch.cpu_milli:
-        wanted.append(("cpu.weight", str(weight(launch.cpu_milli)), False))
+    # Also without a reservation: the kernel's default is the weight of a whole core.
+    wanted = [("cpu.weight", str(weight(launch.cpu_milli)), False)]
     if launch.cpu_max_milli:
         wanted.append(("cpu.max", f"{quota_us(launch.cpu_max_milli)} {PERIOD_US}", False))
     if launch.memory_bytes:
@@ -192,12 +201,22 @@ def shares(cpu_milli: int) -> int:
 
 
 def weight(cpu_milli: int) -> int:
-    """Version 2: the same share on its scale of 1 to 10,000 (the conversion runc uses)."""
-    return 1 + (shares(cpu_milli) - SHARES_MIN) * 9999 // (SHARES_MAX - SHARES_MIN)
+    """Return the version 2 weight of a reservation. As on version 1, a core has the default."""
+    return min(max(round(cpu_milli * WEIGHT_PER_CORE / 1000), WEIGHT_MIN), WEIGHT_MAX)
 
 
 def quota_us(cpu_max_milli: int) -> int:
     return max(cpu_max_milli * PERIOD_US // 1000, QUOTA_MIN_US)
+
+
+def _sum(directory: Path, pattern: str) -> int:
+    """Add up the numbers in the matching files. Groups may be removed meanwhile."""
+    total = 0
+    with contextlib.suppress(OSError):
+        for file in directory.glob(pattern):
+            text = read_text(str(file)).strip()
+            total += int(text) if text.isdecimal() else 0
+    return total
 
 
 def _write(path: Path, value: str, *, is_optional: bool) -> None:

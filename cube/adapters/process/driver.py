@@ -365,6 +365,8 @@ class ProcessDriver:
             seen.reason,
         )
         self._on_change(seen)
+        # The supervisor has removed the task's group.
+        await asyncio.to_thread(self._attempts.cgroups.update_parents)
 
     def _hint(self, identity: Identity) -> None:
         """Something about a running attempt has changed; inspect() has it."""

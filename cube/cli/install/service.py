@@ -11,6 +11,7 @@ from collections.abc import Mapping
 from pathlib import Path
 from typing import Any
 
+from cube.adapters.docker_engine.settings import CONTAINERS_GROUP
 from cube.adapters.linux_network.tools import attempt
 from cube.adapters.process.settings import CGROUP_PARENT, CGROUP_ROOT
 from cube.adapters.task_files import ROOTS
@@ -226,6 +227,7 @@ def _leftovers() -> list[str]:
     paths = [path for root in ROOTS for path in Path(root).glob("cube-[0-9]*")]
     cgroups = Path(CGROUP_ROOT)
     paths += [*cgroups.glob(CGROUP_PARENT), *cgroups.glob(f"*/{CGROUP_PARENT}")]
+    paths += cgroups.glob(CONTAINERS_GROUP)
     return found + [f"{path} (until the next boot)" for path in sorted(paths)]
 
 

@@ -1,0 +1,125 @@
+"""The parent cgroup of containers, in a directory that stands in for the kernel's."""
+
+from __future__ import annotations
+
+import os
+import socket
+from collections.abc import Callable
+from pathlib import Path
+from typing import Any, cast
+
+import docker.errors
+import pytest
+
+from cube.adapters.docker_engine.engine import Engine
+from cube.adapters.docker_engine.marks import Raw
+from cube.adapters.docker_engine.parent_group import ParentGroup, start_below
+from cube.model.ids import TaskId
+from cube.model.launch import Observation, RunState
+
+FACTS = {"cgroup": "2", "cgroup_driver": "systemd", "userns": "", "hostname": socket.gethostname()}
+RUNNING = Observation(task_id=TaskId("task"), attempt=1, state=RunState.RUNNING)
+SMALL, LARGE, UNKNOWN = "a" * 64, "b" * 64, "c" * 64
+LIMITS = {
+    SMALL: {"CpuShares": 102, "MemoryReservation": 1000},
+    LARGE: {"CpuShares": 2048, "MemoryReservation": 200},
+}
+
+
+class FakeEngine:
+    """An engine, and its client, with the containers in LIMITS."""
+
+    def __init__(self, cgroup_driver: str) -> None:
+        self.cgroup_driver = cgroup_driver
+
+    async def facts(self) -> dict[str, str]:
+        return FACTS | {"cgroup_driver": self.cgroup_driver}
+
+    async def call(self, act: Callable[[Any], object]) -> object:
+        return act(self)
+
+    def inspect_container(self, container_id: str) -> Raw:
+        if container_id not in LIMITS:
+            raise docker.errors.NotFound(container_id)
+        return {"HostConfig": LIMITS[container_id]}
+
+
+def group_in(root: Path, cgroup_driver: str = "systemd") -> ParentGroup:
+    (root / "cgroup.subtree_control").touch()
+    engine = cast("Engine", FakeEngine(cgroup_driver))
+    return ParentGroup(lambda: engine, root, root / "daemon.json")
+
+
+@pytest.mark.parametrize(
+    ("changes", "parent"),
+    [
+        ({}, "cube.slice"),
+        ({"userns": "userns"}, "cube.slice"),
+        ({"cgroup_driver": "cgroupfs"}, "/cube.slice"),
+        ({"cgroup_driver": "none"}, ""),
+        ({"cgroup": "1"}, ""),
+        ({"cgroup": ""}, ""),
+        ({"userns": "rootless"}, ""),
+        ({"hostname": "another host"}, ""),
+    ],
+)
+def test_parent_is_used_only_with_a_local_root_engine_on_version_2(
+    tmp_path: Path, changes: dict[str, str], parent: str
+) -> None:
+    assert group_in(tmp_path).name(FACTS | changes) == parent
+
+
+def test_parent_is_not_used_without_writable_cgroups(tmp_path: Path) -> None:
+    group = ParentGroup(lambda: cast("Engine", None), tmp_path, tmp_path / "daemon.json")
+    assert group.name(FACTS) == ""
+
+
+@pytest.mark.parametrize(
+    ("text", "parent"),
+    [('{"cgroup-parent": "own.slice"}', ""), ("{}", "cube.slice"), ("", "cube.slice")],
+)
+def test_parent_in_the_engines_configuration_is_kept(
+    tmp_path: Path, text: str, parent: str
+) -> None:
+    (tmp_path / "daemon.json").write_text(text)
+    assert group_in(tmp_path).name(FACTS) == parent
+
+
+def test_container_starts_without_the_parent_when_the_engine_refuses_it() -> None:
+    requests = []
+
+    def start(config: Raw) -> Observation:
+        requests.append(config["HostConfig"])
+        if "CgroupParent" in config["HostConfig"]:
+            raise docker.errors.APIError("refused")
+        return RUNNING
+
+    assert start_below("cube.slice", {"HostConfig": {}}, start) == RUNNING
+    assert requests == [{"CgroupParent": "cube.slice", "CpuShares": 2}, {}]
+
+
+async def test_parent_under_cgroupfs_follows_the_sum_of_its_containers(tmp_path: Path) -> None:
+    parent = tmp_path / "cube.slice"
+    for member in (SMALL, LARGE, UNKNOWN):
+        (parent / member).mkdir(parents=True)
+    files = (parent / "cpu.weight", parent / "memory.low")
+    for file in files:
+        file.touch()
+    group = group_in(tmp_path, "cgroupfs")
+    await group.update()
+    assert [file.read_text() for file in files] == ["210", "1200"]
+    (parent / LARGE).rmdir()
+    await group.update()
+    assert [file.read_text() for file in files] == ["10", "1000"]
+
+
+async def test_parent_under_systemd_is_set_through_systemctl(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    (tmp_path / f"cube.slice/docker-{LARGE}.scope").mkdir(parents=True)
+    (tmp_path / "systemctl").write_text('#!/bin/sh\necho "$@" > "$0.arguments"\n')
+    (tmp_path / "systemctl").chmod(0o755)
+    monkeypatch.setenv("PATH", str(tmp_path), prepend=os.pathsep)
+    await group_in(tmp_path).update()
+    wanted = "set-property --runtime cube.slice CPUWeight=200 MemoryLow=200\n"
+    assert (tmp_path / "systemctl.arguments").read_text() == wanted
