@@ -413,7 +413,8 @@ async def test_as_nobody_but_whom_the_node_names(
         with pytest.raises(DriverFailed) as failed:
             await prepare_and_start(rig, changed(rig.launch(new_task_id()), user=user))
         assert (failed.value.code, failed.value.transient) == ("not_allowed", False)
-        assert f'[drivers.process] users = ["{user}"]' in failed.value.message
+        setting = 'allow = ["root"]' if user == "69999" else f'users = ["{user}"]'
+        assert f"[drivers.process] {setting}" in failed.value.message
 
 
 @needs_root

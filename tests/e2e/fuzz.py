@@ -58,6 +58,7 @@ NIGHTLY = {
 }  # fmt: skip
 # Names that exist, by the noun before them; beside them come others that are made up.
 NAMES = {
+    "apps": "fuzzed",
     "jobs": "shop", "deployments": "shop", "tasks": "shop.web.0", "nodes": "n1",
     "services": "shop.web.http",
     "secrets": "db-password", "configs": "motd", "images": "shop/web", "volumes": "data",
@@ -156,7 +157,9 @@ class Fuzz:
         schema = schemathesis.openapi.from_dict(at.ask("GET", "/v1/openapi.json"))
         found: Any = schema.get_all_operations()
         operations = [one.ok() for one in found if re.search(only, one.ok().label)]
-        for operation in sorted(operations, key=lambda one: "rotate-ca" in one.path):
+        for operation in sorted(
+            operations, key=lambda one: ("revoke-tokens" in one.path, "rotate-ca" in one.path)
+        ):
             at.mend()
             if operation.label in ("POST /v1/jobs", "POST /tasks"):  # made-up commands are not run
                 at.ask("PUT", "/v1/nodes/n1/eligibility", {"eligible": False})

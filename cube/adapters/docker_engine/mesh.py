@@ -82,8 +82,8 @@ class Identities(Protocol):
 
 def endpoint(network: LaunchNetwork, mac_address: str) -> dict[str, object]:
     """Return the task's addresses for the create request. Engines before 25 ignore this MacAddress."""
-    addresses = {"IPAMConfig": {"IPv4Address": network.address}, "MacAddress": mac_address}
-    return {network.parent: addresses}
+    hardware = {"MacAddress": mac_address} if mac_address else {}
+    return {network.parent: {"IPAMConfig": {"IPv4Address": network.address}, **hardware}}
 
 
 def confine(identities: Identities, inspected: Raw | None) -> None:
