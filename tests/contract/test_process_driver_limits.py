@@ -283,8 +283,11 @@ LOOKS = ProcessSettings(disk_look_ms=50)
 async def test_who_keeps_more_than_it_asked_for_is_ended_and_begins_anew(tmp_path: Path) -> None:
     async with process_rig(tmp_path / "tasks", LOOKS) as rig:
         task_id = new_task_id()
-        launch = rig.shell(rig.launch(task_id), "head -c 2000000 /dev/zero > big; exec sleep 1000")
+        # Move a finished file into place, so that the watcher cannot measure half of it.
+        (tmp_path / "big").write_bytes(bytes(2_000_000))
+        launch = rig.shell(rig.launch(task_id), "exec sleep 1000")
         await rig.driver.start(changed(launch, disk_bytes=MIB))
+        (tmp_path / "big").rename(rig.directory / rig.node_id / task_id / "work" / "big")
         seen = await ended(rig, task_id)
         assert (seen.exit_code, seen.reason, seen.oom_killed) == (137, "disk_exceeded", False)
         assert "holds 1.9 MiB (2" in seen.message
