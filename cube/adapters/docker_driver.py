@@ -233,6 +233,8 @@ class DockerDriver:
         if names and "volumes" not in self._settings.allow:
             await self._engine.call(partial(volumes.check_ours, marks=self._marks, names=names))
         digest = await self._images.ensure(launch)
+        if launch.volume_claims:  # after the pull, so that a wrong image leaves no volume behind
+            await self._engine.call(partial(volumes.claim, marks=self._marks, launch=launch))
         if network_names(launch):  # last: a pull takes minutes, and what is unused meanwhile goes
             await self._engine.call(partial(networks.make, launch=launch))
         return digest

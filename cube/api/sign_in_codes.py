@@ -10,11 +10,12 @@ from __future__ import annotations
 
 import hashlib
 import secrets
+from collections import Counter
 
 import msgspec
 
 CODE_MS = 300_000  # a browser may first ask whether the cluster's CA is to be believed
-CODES_MAX = 256  # not exchanged yet; one too many, and the oldest is worth nothing any more
+CODES_MAX = 256  # not exchanged yet
 
 
 class _Waiting(msgspec.Struct, frozen=True):
@@ -30,7 +31,9 @@ class SignInCodes:
 
     def make(self, token: str, now_ms: int) -> str:
         if len(self._waiting) >= CODES_MAX:
-            del self._waiting[next(iter(self._waiting))]
+            # Drop the oldest code of the token with the most, so that a flood displaces only itself.
+            counts = Counter(one.token for one in self._waiting.values())
+            del self._waiting[max(self._waiting, key=lambda key: counts[self._waiting[key].token])]
         code = secrets.token_urlsafe(32)
         self._waiting[_hash(code)] = _Waiting(token, now_ms + CODE_MS)
         return code

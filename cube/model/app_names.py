@@ -10,8 +10,8 @@ import re
 from collections.abc import Iterator
 
 from cube.model.allowed import asks
-from cube.model.apps import NameKind
-from cube.model.images import DEFAULT_REGISTRY, canonical, repository
+from cube.model.apps import NODE_IMAGES, NameKind
+from cube.model.images import DEFAULT_REGISTRY, canonical, repository, split_registry
 from cube.model.ingress import sites_of
 from cube.model.repository import split_own
 from cube.model.servicename import split
@@ -19,6 +19,22 @@ from cube.model.spec import DriverName, GroupSpec, JobSpec, MountType, Protocol
 from cube.model.stored import refs_of
 
 PRIORITY_MAX = 50  # the default; a higher priority preempts the tasks of other jobs
+# These need no grant. Nodes believe a registry that says that a job may have an image, so a registry
+# that the application runs itself could vouch for any image that a node has cached.
+PUBLIC_REGISTRIES = frozenset(
+    {
+        DEFAULT_REGISTRY,
+        f"index.{DEFAULT_REGISTRY}",
+        "gcr.io",
+        "ghcr.io",
+        "lscr.io",
+        "mcr.microsoft.com",
+        "public.ecr.aws",
+        "quay.io",
+        "registry.gitlab.com",
+        "registry.k8s.io",
+    }
+)
 _IMAGE_ID = re.compile(r"(sha256:)?[0-9a-f]{1,64}")  # an engine accepts even one digit
 
 
@@ -75,12 +91,12 @@ def _on_host(group: GroupSpec) -> Iterator[str]:
 
 def _image(image: str) -> Iterator[str]:
     host, slash, _ = image.partition("/")
-    if slash and ":" in host:
-        # Every node serves all of the cluster's images on a loopback port, and any host name can
-        # resolve to loopback.
+    # Docker also takes a first part with a capital letter for a host name.
+    is_registry = split_registry(image)[0] or (slash and host != host.lower())
+    if is_registry and host not in PUBLIC_REGISTRIES:
         yield NameKind.REGISTRY.of(host)
     elif _IMAGE_ID.fullmatch(image):
-        yield NameKind.REGISTRY.of("local")  # an id selects any image that the engine has
+        yield NODE_IMAGES  # an id selects any image that the engine has
     own = split_own(image) if image else None
     if own is not None:
         yield NameKind.IMAGE.of(own[0])

@@ -43,6 +43,8 @@ class NameKind(enum.StrEnum):
         return f"{self.value}={value}"
 
 
+# The grant for all images and registry logins that a node has.
+NODE_IMAGES = NameKind.REGISTRY.of("local")
 # The other kinds can only be granted.
 OWNABLE = (
     NameKind.JOB,
@@ -72,10 +74,15 @@ class ChangeApp(msgspec.Struct, frozen=True, tag="app"):
 
 
 class App(msgspec.Struct, frozen=True):
-    """The names that an application may change, and those that its jobs may only use. Both are sorted."""
+    """The names that an application may change, and those that its jobs may only use. All are sorted.
+
+    `claimed` lists the owned volumes that were taken at first use instead of being assigned. A node may
+    have older data under such a name, which the state knows nothing about.
+    """
 
     owned: tuple[str, ...] = ()
     granted: tuple[str, ...] = ()
+    claimed: tuple[str, ...] = ()
 
     def may_use(self, name: str) -> bool:
         """Return whether a job of the application may name it. A granted host includes its paths."""

@@ -96,6 +96,9 @@ class Launch(msgspec.Struct, frozen=True, kw_only=True):
     files: tuple[LaunchFile, ...] = ()
     login_from: LaunchValue | None = None
     login: str = ""  # for the image's registry: `user:password`, or a Docker config.json
+    app: str = ""  # the application that owns the job
+    must_prove_access: bool = False  # the node's cached images and logins are not the job's
+    volume_claims: dict[str, str] = {}  # the application by volume name; see App.claimed
     user: str = ""
     working_dir: str = ""
     stop_signal: str = "SIGTERM"

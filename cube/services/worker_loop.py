@@ -29,6 +29,7 @@ from cube.services.state_feed import States
 from cube.services.stored_values import StoredValues
 from cube.worker import inputs as i
 from cube.worker import instructions as do
+from cube.worker.launch import with_app_limits
 from cube.worker.machine import Worker
 
 HINTS_MAX = 4_096  # inputs waiting, above which hints are dropped: a resync makes up for them
@@ -335,6 +336,7 @@ class WorkerLoop:
         match instruction:
             case do.Prepare():
                 launch = self._networks.complete(instruction.launch)
+                launch = with_app_limits(launch, self._states.state.apps)
                 return await driver.prepare(self._values.with_login(launch))
             case do.Start():
                 return await self._start(driver, instruction)
@@ -349,7 +351,7 @@ class WorkerLoop:
                 return None
 
     async def _start(self, driver: Driver, instruction: do.Start) -> Observation:
-        launch = instruction.launch
+        launch = with_app_limits(instruction.launch, self._states.state.apps)
         if instruction.test_ports:
             await self._port_tests.check(launch, instruction.driver)
         launch = await self._networks.ready(launch)

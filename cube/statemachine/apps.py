@@ -166,7 +166,8 @@ def check_job(draft: Draft, body: c.Body) -> Rejected | None:
     return _check_spec(draft, job.spec)
 
 
-def _check_spec(draft: Draft, job: JobSpec) -> Rejected | None:
+def _check_spec(draft: Draft, job: JobSpec, *, is_assigned: bool = False) -> Rejected | None:
+    """Refuse names that the job may not use. A job that `is_assigned` brings its volumes with it."""
     app = owner_of(draft.apps, NameKind.JOB.of(job.name))
     names = [name for name in names_in(job) if not _is_public_image(draft, name)]
     if not app:
@@ -176,7 +177,7 @@ def _check_spec(draft: Draft, job: JobSpec) -> Rejected | None:
     free = free_names(draft.base, app, wanted, job.name)
     if missing := [name for name in wanted if name not in free]:
         return _forbidden(_not_granted(app, missing))
-    return _own(draft, app, free)
+    return _own(draft, app, free, is_assigned=is_assigned)
 
 
 def _images_by_other_names(draft: Draft, app: App, job: JobSpec) -> list[str]:
@@ -259,11 +260,14 @@ def _is_reserved_for(state: ClusterState, app: str, name: str) -> bool:
     return not any(len(other) > len(app) and has_prefix(other, name) for other in state.apps)
 
 
-def _own(draft: Draft, app: str, names: list[str]) -> Rejected | None:
+def _own(draft: Draft, app: str, names: list[str], *, is_assigned: bool = False) -> Rejected | None:
     if not names:
         return None
     record = draft.apps.get(app, App())
-    return _put(draft, app, App(tuple(sorted({*record.owned, *names})), record.granted))
+    volumes = [name for name in names if split_name(name)[0] is NameKind.VOLUME]
+    claimed = {*record.claimed, *(() if is_assigned else volumes)}
+    owned = {*record.owned, *names}
+    return _put(draft, app, App(tuple(sorted(owned)), record.granted, tuple(sorted(claimed))))
 
 
 def _put(draft: Draft, app: str, record: App) -> Rejected | None:
@@ -311,14 +315,16 @@ def change(draft: Draft, body: ChangeApp) -> Outcome:
             RejectReason.NOT_FOUND, f"{absent[0]} is not among the names {field} in {body.app}"
         )
     names = tuple(sorted(present | given if is_adding else present - given))
-    after = msgspec.structs.replace(before, **{field: names})
+    claimed = tuple(name for name in before.claimed if field != "owned" or name not in given)
+    after = msgspec.structs.replace(before, claimed=claimed, **{field: names})
     if after == before:
         return Done(changed=False)
     refusal = _put(draft, body.app, after)
     for kind, value in map(split_name, sorted(given)):
         if body.action is AppAction.ASSIGN and kind is NameKind.JOB:
             job = draft.job_named(value)
-            refusal = refusal or (None if job is None else _check_spec(draft, job.spec))
+            if refusal is None and job is not None:
+                refusal = _check_spec(draft, job.spec, is_assigned=True)
     announce(draft, "app", body.app)
     return refusal or Done()
 

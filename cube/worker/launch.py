@@ -8,6 +8,7 @@ from types import MappingProxyType
 import msgspec
 
 from cube.model.addresses import join_address
+from cube.model.apps import NODE_IMAGES, App, NameKind, owner_of
 from cube.model.ids import ClusterId, NodeId
 from cube.model.jobfile.stored import DIRECTORY, VARIABLE
 from cube.model.launch import (
@@ -19,7 +20,7 @@ from cube.model.launch import (
     LaunchValue,
 )
 from cube.model.network import DOMAIN
-from cube.model.spec import DockerOptions, DriverName, GroupSpec, SecretRef
+from cube.model.spec import DockerOptions, DriverName, GroupSpec, MountType, SecretRef
 from cube.model.stored import KIND_OF_MOUNT, StoredKind, StoredRef, refs_in_tasks
 from cube.model.task import Task
 
@@ -100,6 +101,22 @@ def build_launch(
         docker=_docker(group),
         ulimits=group.ulimits,
         disk_bytes=group.resources.disk_bytes,
+    )
+
+
+def with_app_limits(launch: Launch, apps: dict[str, App]) -> Launch:
+    """Return the launch with the limits of applications that only its node can enforce."""
+    app = owner_of(apps, NameKind.JOB.of(launch.job))
+    volumes = [mount.source for mount in launch.mounts if mount.type is MountType.VOLUME]
+    claims = {
+        volume: owner
+        for volume in volumes
+        for owner, record in apps.items()
+        if NameKind.VOLUME.of(volume) in record.claimed
+    }
+    must_prove_access = bool(app) and not apps[app].may_use(NODE_IMAGES)
+    return msgspec.structs.replace(
+        launch, app=app, must_prove_access=must_prove_access, volume_claims=claims
     )
 
 

@@ -18,7 +18,7 @@ from cube.model.errors import DriverFailed
 from cube.model.launch import Launch
 from cube.model.spec import DockerOptions
 from cube.ports.images import ImageStore
-from tests.contract.docker_rig import DockerRig, shell
+from tests.contract.docker_rig import IMAGE, DockerRig, shell
 from tests.contract.driver_cases import ended, new_task_id, read, text
 from tests.contract.image_cases import ImageContract
 from tests.e2e.registry import Registry, registry
@@ -319,3 +319,60 @@ async def test_who_has_an_image_is_told_for_people(image_rig: RegistryRig, store
     assert await user() == f"cube-{launch.task_id}-1 ({launch.task_name})"
     await image_rig.driver.remove(launch.task_id, keep_logs=True)
     assert await user() == f"cube-logs-{launch.task_id}-1 (output of {launch.task_name})"
+
+
+def of_app(rig: DockerRig, app: str, image: str, **changes: Any) -> Launch:
+    return asking(rig, image, app=app, must_prove_access=True, **changes)
+
+
+async def test_application_cannot_run_a_private_image_that_the_node_has_cached(
+    rig: DockerRig, store: Registry, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    store.login = "bank:password"
+    image, digest = f"{store.address}/app:1", store.push("app", "1", "private")
+    auths = {store.address: {"auth": base64.b64encode(store.login.encode()).decode()}}
+    (tmp_path / "config.json").write_text(json.dumps({"auths": auths}))
+    monkeypatch.setenv("DOCKER_CONFIG", str(tmp_path))  # the host has a login too
+    assert await said(rig, of_app(rig, "bank", image, login=store.login)) == (digest, "private")
+    with registry() as public:
+        for launch in (
+            *(of_app(rig, "shop", image, pull=pull) for pull in ("missing", "always", "never")),
+            of_app(rig, "shop", image, login="shop:password"),
+            of_app(rig, "shop", image, image_digest=digest),
+            of_app(rig, "shop", f"{image}@{digest}"),
+            of_app(rig, "shop", f"{public.address}/other@{digest}"),
+        ):
+            with pytest.raises(DriverFailed, match="cube app grant shop registry=local"):
+                await rig.driver.prepare(launch)
+
+
+async def test_application_does_not_get_an_image_that_was_built_on_the_node(
+    rig: DockerRig, store: Registry
+) -> None:
+    image = f"{store.address}/app:1"
+    rig.client.tag(IMAGE, f"{store.address}/app", "1")
+    try:
+        with pytest.raises(DriverFailed) as failed:
+            await rig.driver.prepare(of_app(rig, "shop", image))
+        assert failed.value.code == "image_missing"
+        digest = store.push("app", "1", "public")
+        assert await said(rig, of_app(rig, "shop", image)) == (digest, "public")
+    finally:
+        rig.client.remove_image(image, force=True)
+
+
+async def test_application_restarts_its_image_while_the_registry_is_down(rig: DockerRig) -> None:
+    with registry() as store:
+        image, digest = f"{store.address}/app:1", store.push("app", "1", "one")
+        await rig.driver.prepare(of_app(rig, "shop", image))
+    await rig.restart()
+    try:
+        assert await rig.driver.prepare(of_app(rig, "shop", image)) == digest
+        assert await said(rig, of_app(rig, "shop", image, image_digest=digest)) == (digest, "one")
+        with pytest.raises(DriverFailed) as failed:
+            await rig.driver.prepare(of_app(rig, "bank", image))
+        assert failed.value.transient
+    finally:
+        for container in rig.containers():
+            rig.client.remove_container(container["Id"], force=True)
+        remove_images(rig, store)

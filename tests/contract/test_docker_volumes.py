@@ -8,8 +8,10 @@ import docker.errors
 import msgspec
 import pytest
 
-from cube.adapters.docker_driver import DockerSettings
+from cube.adapters.docker_driver import DockerDriver, DockerSettings
+from cube.adapters.docker_engine.marks import LABEL_CLUSTER
 from cube.model.errors import DriverFailed
+from cube.model.launch import Launch
 from cube.model.spec import MountSpec, MountType
 from cube.ports.volumes import VolumeStore
 from tests.contract.docker_rig import DockerRig, run, shell
@@ -67,3 +69,32 @@ async def test_a_volume_lives_and_ends_by_request_only(rig: DockerRig) -> None:
         for one in (name, foreign):
             with contextlib.suppress(docker.errors.APIError):
                 rig.client.remove_volume(one)
+
+
+async def test_application_gets_a_claimed_volume_only_if_it_was_created_for_it(
+    rig: DockerRig,
+) -> None:
+    new, composed, forgotten = (f"test-{new_task_id()}" for _ in range(3))
+
+    def mounting(name: str, app: str) -> Launch:
+        mounts = (MountSpec(MountType.VOLUME, "/data", source=name),)
+        return msgspec.structs.replace(
+            rig.launch(new_task_id()), mounts=mounts, app=app, volume_claims={name: "shop"}
+        )
+
+    assert isinstance(rig.driver, DockerDriver)
+    rig.driver.permit(("volumes",))
+    rig.client.create_volume(composed)
+    rig.client.create_volume(forgotten, labels={LABEL_CLUSTER: rig.cluster_id})
+    try:
+        for name in (composed, forgotten):
+            with pytest.raises(DriverFailed, match=f"cube app assign shop volume={name}"):
+                await rig.driver.prepare(mounting(name, "shop"))
+            await rig.driver.prepare(mounting(name, ""))
+        for app in ("", "shop"):  # an operator's backup job may reach the node first
+            await rig.driver.prepare(mounting(new, app))
+        assert new in await rig.driver.volume_names()
+    finally:
+        for name in (new, composed, forgotten):
+            with contextlib.suppress(docker.errors.NotFound):
+                rig.client.remove_volume(name)

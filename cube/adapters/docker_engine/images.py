@@ -5,6 +5,10 @@ gives it on the engine: a tag of the job's name could be one that somebody moved
 
 `missing` takes the image that is here; `always` asks the registry what the tag means, unless there is a
 digest; `never` pulls nothing. What a tag means is not remembered, because anyone may tag beside us.
+
+An image on the engine may have been pulled with another login, or built there. So an application's job gets
+an image of another registry only after that registry has shown it to the job's own login. A tag below
+PROOFS records this, so that restarts need no registry. Kubernetes does the same (KEP-2535).
 """
 
 from __future__ import annotations
@@ -38,6 +42,7 @@ from cube.adapters.docker_engine.logins import header_for
 from cube.adapters.docker_engine.request import check_paths
 from cube.adapters.docker_engine.settings import DockerSettings, OwnRegistry
 from cube.model.addresses import split_address
+from cube.model.apps import NODE_IMAGES
 from cube.model.errors import DriverFailed
 from cube.model.images import ImagePulled, canonical, digest_in, is_digest, pinned
 from cube.model.launch import Launch
@@ -52,6 +57,7 @@ MISSING = "image_missing"  # code of a failure: it is not here, and not in its r
 POLICIES = ("missing", "always", "never")
 # By policy: those by which a tag is looked up when the digest that it had is gone.
 _INSTEAD = {"missing": ("always", "never"), "always": ("always",), "never": ("never",)}
+PROOFS = "cube.invalid"  # no pull can create such a name (RFC 2606)
 DIGEST_LINE = b'"status":"Digest: '  # among the progress of a pull
 
 
@@ -115,7 +121,7 @@ class Images:
         registry has given it one: another than the launch's where that is not to be had any more. Raises
         DriverFailed. Cancelling ends the pull."""
         try:
-            return await self._ensure(launch)
+            return await self._ensure_permitted(launch)
         except DriverFailed as failure:
             # Of an image that names a digest itself no other is wanted.
             if failure.code != MISSING or not launch.image_digest or digest_in(launch.image):
@@ -125,10 +131,8 @@ class Images:
     async def _instead(self, launch: Launch, failure: DriverFailed) -> str:
         """What the tag means by now: to its registry, and where that has no such tag, to this node."""
         for policy in _INSTEAD[launch.docker.pull]:
-            options = msgspec.structs.replace(launch.docker, pull=policy)
-            now = msgspec.structs.replace(launch, image_digest="", docker=options)
             try:
-                digest = await self._ensure(now)
+                digest = await self._ensure_permitted(_by_tag(launch, policy))
             except DriverFailed as other:
                 if other.code != MISSING:
                     raise  # such as a registry that does not respond: perhaps it has it
@@ -139,6 +143,54 @@ class Images:
                 )  # fmt: skip
                 return digest
         raise failure
+
+    async def _ensure_permitted(self, launch: Launch) -> str:
+        """Call _ensure, after an application's job has proved that it may have the image."""
+        image, policy = launch.image, launch.docker.pull
+        digest = launch.image_digest or digest_in(image)
+        # The state machine has already decided about the cluster's own images.
+        if not launch.must_prove_access or self._source_of(image, digest):
+            return await self._ensure(launch)
+        reference = pinned(image, digest)
+        found = await self._find(reference) if digest or policy != "always" else None
+        if found is not None and found.digest:
+            proof = _proof(launch.app, found.digest)
+            if await self._engine.call(lambda client: image_store.inspect(client, proof)):
+                return found.digest
+        shown = await self._prove_access(launch, reference)
+        digest = await self._ensure(launch)
+        if digest != shown:  # the node's tag is older than the registry's, or was built here
+            digest = await self._ensure(_by_tag(launch, "always"))
+        if digest and (found := await self._find(pinned(image, digest))):
+            await self._tag(found.name, _proof(launch.app, digest))
+        return digest
+
+    async def _prove_access(self, launch: Launch, reference: str) -> str:
+        """Return the digest that the registry shows to the job's own login. Raises DriverFailed.
+
+        A pull is no proof: the engine answers a pull by digest from its cache.
+        """
+        grant = (
+            "an operator can allow the node's images and logins with "
+            f"`cube app grant {launch.app} {NODE_IMAGES}`"
+        )
+        if launch.docker.pull == "never":
+            raise DriverFailed(
+                MISSING,
+                f"application {launch.app} has not pulled {reference} on this node and docker.pull "
+                f"is never; {grant}",
+                transient=False,
+            )
+        try:
+            shown = await self.digest_of(reference, launch.login, is_anonymous=not launch.login)
+        except DriverFailed as failure:
+            hint = "" if failure.transient else f"; {grant}"
+            raise DriverFailed(
+                failure.code,
+                f"cannot pull {launch.image}: {failure.message}{hint}",
+                transient=failure.transient,
+            ) from None
+        return digest_in(reference) or shown
 
     async def _ensure(self, launch: Launch) -> str:
         """As ensure(), with the launch's own digest."""
@@ -179,9 +231,9 @@ class Images:
             _ = await self._find(reference)  # which looks at what has come
         return digest
 
-    async def digest_of(self, image: str, login: str) -> str:
+    async def digest_of(self, image: str, login: str, *, is_anonymous: bool = False) -> str:
         """See cube.ports.images.ImageStore. The engine asks: it has the proxies and certificates, and
-        knows which registries need no TLS."""
+        knows which registries need no TLS. With `is_anonymous`, the host's login is not used."""
         registry, _ = docker.auth.resolve_repository_name(
             docker.utils.parse_repository_tag(image)[0]
         )
@@ -189,7 +241,7 @@ class Images:
         def ask(client: Client) -> str:
             response = client.get(
                 f"{client.base_url}/v{client.api_version}/distribution/{quote(image)}/json",
-                headers=header_for(registry, login),
+                headers={} if is_anonymous else header_for(registry, login),
                 timeout=(CONNECT_S, TAG_S),
             )
             if not response.ok:
@@ -327,6 +379,17 @@ class Images:
         finally:
             channel.close()  # the engine gives a pull up when its client is gone
         return digest
+
+
+def _by_tag(launch: Launch, policy: str) -> Launch:
+    """Return the launch without its pinned digest, and with another pull policy."""
+    options = msgspec.structs.replace(launch.docker, pull=policy)
+    return msgspec.structs.replace(launch, image_digest="", docker=options)
+
+
+def _proof(app: str, digest: str) -> str:
+    """Return the tag that records that the application may have the image with this digest."""
+    return f"{PROOFS}/{app}:{digest.partition(':')[2]}"
 
 
 def _digest_among(repo_digests: Iterable[str], reference: str) -> str:

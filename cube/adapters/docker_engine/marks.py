@@ -22,6 +22,7 @@ LABEL_ATTEMPT = "cube.attempt"
 LABEL_TASK_NAME = "cube.task_name"
 LABEL_TTY = "cube.tty"  # it has a terminal: its output is not in frames
 LABEL_BOOT = "cube.boot"  # the boot id of the host that the agent ran on
+LABEL_APP = "cube.app"  # of a volume: the application that claimed its name
 LABEL_NETWORK = "cube.network"  # of a network: the word that it is for
 NAME_PREFIX = "cube-"
 KEPT_PREFIX = "cube-logs-"

@@ -7,9 +7,10 @@ from collections.abc import Collection
 import docker.errors
 
 from cube.adapters.docker_engine.engine import Client
-from cube.adapters.docker_engine.marks import Marks
+from cube.adapters.docker_engine.marks import LABEL_APP, Marks
 from cube.model import allowed
 from cube.model.errors import DriverFailed
+from cube.model.launch import Launch
 
 VOLUMES_MAX = 10_000  # told of one engine
 
@@ -33,6 +34,27 @@ def check_ours(client: Client, marks: Marks, names: Collection[str]) -> None:
                 "not_allowed",
                 f"volume {name} was not created by this cluster, and this node "
                 f"{allowed.refusal(['volumes'])}",
+                transient=False,
+            )
+
+
+def claim(client: Client, marks: Marks, launch: Launch) -> None:
+    """Create the launch's claimed volumes, labelled with their applications.
+
+    Raise DriverFailed if the launch's application has claimed the name of a volume that was already there.
+    """
+    for name, app in launch.volume_claims.items():
+        wanted = {**marks.volume_labels(), LABEL_APP: app}
+        try:
+            volume = client.inspect_volume(name)
+        except docker.errors.NotFound:
+            volume = client.create_volume(name, labels=wanted)
+        labels = volume.get("Labels") or {}
+        if app == launch.app and not wanted.items() <= labels.items():
+            raise DriverFailed(
+                "not_allowed",
+                f"volume {name} was not created for application {app}; use another name, "
+                f"or ask an operator to run `cube app assign {app} volume={name}`",
                 transient=False,
             )
 

@@ -64,7 +64,7 @@ def _read_cursor(call: Call, topics: frozenset[str], *, follows: bool) -> Cursor
         name, text = "since", call.query.get("since", "")
     if not text:
         now = call.state.index, _ALL_OF_IT
-        return min(now, _before_last(call.api.cluster.events_kept(), topics, tail) or now)
+        return min(now, _before_last(call, topics, tail) or now)
     match = _CURSOR.fullmatch(text)
     if match is None:
         try:
@@ -84,16 +84,15 @@ def _younger(kept: Sequence[AppliedEvents], since_ms: int) -> Cursor | None:
     return None if first is None else (first.index, -1)
 
 
-def _before_last(
-    kept: Sequence[AppliedEvents], topics: frozenset[str], count: int
-) -> Cursor | None:
+def _before_last(call: Call, topics: frozenset[str], count: int) -> Cursor | None:
     """After which `count` of these events come, or all of them. None: none of them."""
     found: Cursor | None = None
-    for published in reversed(kept):
+    for published in reversed(call.api.cluster.events_kept()):
         for number in range(len(published.events) - 1, -1, -1):
             if count == 0:
                 return found
-            if _topic(published.events[number]) in topics:
+            event = published.events[number]
+            if _topic(event) in topics and shows_event(call.state, call.identity.app, event):
                 found = published.index, number - 1
                 count -= 1
     return found

@@ -44,7 +44,7 @@ async def put_manifest(call: Call) -> web.StreamResponse:
     if not is_tag and reference != digest:
         raise Refusal("DIGEST_INVALID", f"what was sent is {digest}, not {reference}")
     manifest = _parsed(data, media_type(call))
-    parts = _Parts(blobs, call.may_read_blob)
+    parts = _Parts(blobs, call.may_read_blob, allows_urls=not call.identity.app)
     await parts.add(manifest)
     parts.keep(Blob(digest, len(data)))
     await blobs.put(data)
@@ -97,7 +97,9 @@ def _warning(secured: Secured) -> dict[str, str]:
 class _Parts:
     """All blobs below a manifest, each once, and the platforms that it is for."""
 
-    def __init__(self, blobs: ClusterBlobs, may_read: Callable[[str], bool]) -> None:
+    def __init__(self, blobs: ClusterBlobs, may_read: Callable[[str], bool], *, allows_urls: bool) -> None:
+        # An engine takes a layer with URLs from its cache, whichever image brought it there.
+        self._allows_urls = allows_urls
         self._may_read = may_read
         self._blobs = blobs
         self.found: dict[str, Blob] = {}
@@ -146,7 +148,7 @@ class _Parts:
             return True
         found = await self._blobs.find(one.digest) if self._may_read(one.digest) else None
         if found is None:
-            if one.urls:
+            if one.urls and self._allows_urls:
                 return False
             raise Refusal("MANIFEST_BLOB_UNKNOWN", f"this cluster has no blob {one.digest}")
         if found.size_bytes != one.size:

@@ -61,3 +61,11 @@ def test_codes_that_nobody_uses_are_bounded() -> None:
     assert codes.take(made[1], 0) == "t1"
     assert codes.take(made[-1], 0) == f"t{CODES_MAX}"
     assert codes.take("\ud800", 0) is None
+
+
+def test_flood_of_codes_does_not_displace_the_code_of_another_token() -> None:
+    codes = SignInCodes()
+    code = codes.make("operator", 0)
+    for _ in range(CODES_MAX):
+        codes.make("pipeline", 0)
+    assert codes.take(code, 0) == "operator"

@@ -175,3 +175,19 @@ def test_workflow_of_the_guide_builds_its_images() -> None:
     # Without --build, the first run fails and later runs deploy the old image.
     guide = (Path(__file__).parents[3] / "docs" / "applications.md").read_text()
     assert "cube run --build compose.yaml" in guide
+
+
+async def test_manifest_cannot_name_a_foreign_layer_by_url(api: Served) -> None:
+    digest = push("bank/web").image.digest
+    part = {"mediaType": "a/b", "digest": digest, "size": 1, "urls": ["https://example.com/x"]}
+    manifest = {"schemaVersion": 2, "mediaType": OCI_IMAGE, "config": part, "layers": [part]}
+    headers = {"Authorization": f"Bearer {format_api_token(TOKEN)}", "Content-Type": OCI_IMAGE}
+    path = "/v2/shop/web/manifests/1"
+    async with api.client.put(path, json=manifest, headers=headers) as response:
+        assert "MANIFEST_BLOB_UNKNOWN" in await response.text()
+
+
+async def test_tail_of_events_counts_only_visible_events(api: Served) -> None:
+    await succeed(api, "config set shop.conf -", "x")
+    api.world.do(c.StoreVersion(StoredKind.CONFIG, "bank.conf", b"newer", 5))
+    assert "shop.conf" in await succeed(api, "events --tail 1")

@@ -21,6 +21,7 @@ from cube.statemachine.snapshot import dump, load
 from tests.builders import Machine, group, job
 
 SHOP = "token:0000000a"
+SHOP_DB = (s.MountSpec(s.MountType.VOLUME, "/d", "shop_db"),)
 
 # For each struct: the fields that cube.model.app_names reads, and those that affect only the job itself.
 FIELDS: dict[Any, tuple[str, str]] = {
@@ -143,6 +144,9 @@ def test_token_cannot_change_other_names(machine: Machine, body: c.Body) -> None
         ({"image": "library/vault"}, "image=vault"),
         ({"image": "docker.io/vault:1"}, "image=vault"),
         ({"image": f"nginx@{digest_of(b'vault')}"}, "image=vault"),
+        ({"image": "registry.example.com/web"}, "registry=registry.example.com"),
+        ({"image": "localhost/web"}, "registry=localhost"),
+        ({"image": "Host/web"}, "registry=Host"),
         ({"image": "3"}, "registry=local"),
         ({"image": "sha256:3"}, "registry=local"),
         ({"ingress": ("bank.example.com",)}, "site=bank.example.com"),
@@ -316,3 +320,24 @@ def test_digest_that_the_application_has_too_needs_no_grant(machine: Machine) ->
     same = msgspec.structs.replace(push("vault"), repository="shop/vault")
     for body in (same, submit("shop", image=f"shop/vault@{same.image.digest}")):
         assert not isinstance(machine.do(body, actor=SHOP), Rejected)
+
+
+def test_public_registry_needs_no_grant(machine: Machine) -> None:
+    assert not isinstance(machine.do(submit("shop", image="ghcr.io/a/b"), actor=SHOP), Rejected)
+
+
+@pytest.mark.parametrize("action", [AppAction.ASSIGN, AppAction.RELEASE])
+def test_volume_is_claimed_until_an_operator_decides(machine: Machine, action: AppAction) -> None:
+    machine.do(submit("shop", mounts=SHOP_DB), actor=SHOP)
+    assert load(dump(machine.state)).apps["shop"].claimed == ("volume=shop_db",)
+    machine.do(ChangeApp("shop", action, ("volume=shop_db",)))
+    assert machine.state.apps["shop"].claimed == ()
+    machine.do(c.RestartJob("shop"))  # takes a released name again
+    assert bool(machine.state.apps["shop"].claimed) is (action is AppAction.RELEASE)
+
+
+def test_assigned_job_keeps_the_data_in_its_volumes(machine: Machine) -> None:
+    machine.do(submit("shop", mounts=SHOP_DB))
+    machine.do(ChangeApp("shop", AppAction.ASSIGN, ("job=shop",)))
+    record = machine.state.apps["shop"]
+    assert ("volume=shop_db" in record.owned, record.claimed) == (True, ())
