@@ -18,6 +18,7 @@ from cube.model.errors import DriverFailed
 from cube.model.launch import Launch
 from cube.model.spec import DockerOptions
 from cube.ports.images import ImageStore
+from cube.worker.images import ImageMemory
 from tests.contract.docker_rig import IMAGE, DockerRig, shell
 from tests.contract.driver_cases import ended, new_task_id, read, text
 from tests.contract.image_cases import ImageContract
@@ -376,3 +377,13 @@ async def test_application_restarts_its_image_while_the_registry_is_down(rig: Do
         for container in rig.containers():
             rig.client.remove_container(container["Id"], force=True)
         remove_images(rig, store)
+
+
+async def test_image_of_an_application_can_be_cleaned_up(rig: DockerRig, store: Registry) -> None:
+    assert isinstance(rig.driver, ImageStore)
+    memory = ImageMemory((), unused_for_ms=0)
+    rig.driver.tell_pulls(lambda pulled: memory.pulled(pulled, 0))
+    digest = store.push("app", "1", "one")
+    await rig.driver.prepare(of_app(rig, "shop", f"{store.address}/app:1", image_digest=digest))
+    [unused] = [one for one in memory.look(await rig.driver.images(), set(), 1, 1) if not one.keep]
+    assert await rig.driver.remove_image(unused.id, unused.names)

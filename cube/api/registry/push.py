@@ -97,7 +97,9 @@ def _warning(secured: Secured) -> dict[str, str]:
 class _Parts:
     """All blobs below a manifest, each once, and the platforms that it is for."""
 
-    def __init__(self, blobs: ClusterBlobs, may_read: Callable[[str], bool], *, allows_urls: bool) -> None:
+    def __init__(
+        self, blobs: ClusterBlobs, may_read: Callable[[str], bool], *, allows_urls: bool
+    ) -> None:
         # An engine takes a layer with URLs from its cache, whichever image brought it there.
         self._allows_urls = allows_urls
         self._may_read = may_read

@@ -12,6 +12,9 @@ import pytest
 from dns.rcode import Rcode
 
 from cube.model import commands as c
+from cube.model.apps import AppAction, ChangeApp
+from cube.model.ids import JobId
+from cube.model.outcome import Rejected, RejectReason
 from cube.model.spec import PortSpec
 from cube.network.names import Forward, NameTable, answer, failed
 from tests.builders import group, job
@@ -313,3 +316,24 @@ def test_who_got_nothing_from_upstream_asks_again(names: Names) -> None:
     read = dns.message.from_wire(reply)
     assert query.is_response(read)
     assert read.rcode() == Rcode.SERVFAIL
+
+
+def test_tasks_of_two_applications_share_no_name_and_no_network() -> None:
+    """tests/network/test_attackers.py shows that no packet passes without a common network."""
+    cluster = MeshCluster("n1")
+    apps = ("shop", "bank")
+    for app in apps:
+        cluster.do(ChangeApp(app, AppAction.ASSIGN, (f"job={app}",)))
+        cluster.submit(job(app, {"db": container(ports={"sql": SQL})}))
+    shop, bank = (address(cluster.run(app, "db", "n1")[0], 1) for app in apps)
+    for changes in ({"networks": ("shop", "bank")}, {"env_services": {"DB": "bank.db.sql"}}):
+        outcome = cluster.do(c.SubmitJob(job("shop", {"db": container(**changes)}), JobId("x")))
+        assert isinstance(outcome, Rejected) and outcome.reason is RejectReason.FORBIDDEN
+    plan = cluster.plan("n1")
+    networks = {task.address: task.networks for task in plan.local_tasks}
+    assert networks == {shop: ("shop",), bank: ("bank",)}
+    for name in ("db.bank.cube", "tasks.db.bank.cube", "0.db.bank.cube"):
+        query = dns.message.make_query(name, "A").to_wire()
+        for asker, code in ((shop, Rcode.NXDOMAIN), (bank, Rcode.NOERROR)):
+            reply = answer(query, asker, NameTable(plan))
+            assert isinstance(reply, bytes) and dns.message.from_wire(reply).rcode() == code

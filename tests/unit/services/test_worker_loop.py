@@ -10,6 +10,7 @@ from typing import Any
 import pytest
 
 from cube.model import commands as c
+from cube.model.apps import AppAction, ChangeApp
 from cube.model.errors import DriverFailed
 from cube.model.ids import ClusterId, NodeId
 from cube.model.launch import DriverInfo, Launch, LogChunk, RunState
@@ -292,5 +293,25 @@ def test_check_output_reaches_the_state_without_secrets(value: str, printed: str
         await world.until(lambda: "exit code 1" in world.task(id_).message)
         output = world.task(id_).message.partition("exit code 1")[2]
         assert "(hidden)" in output and "Zq" not in output
+
+    in_world(scenario)
+
+
+@pytest.mark.parametrize("is_granted", [False, True])
+def test_driver_is_told_the_limits_of_the_jobs_application(is_granted: bool) -> None:
+    async def scenario(world: World) -> None:
+        world.states.do(ChangeApp("shop", AppAction.ASSIGN, ("job=shop",)))
+        if is_granted:
+            world.states.do(ChangeApp("shop", AppAction.GRANT, ("registry=local",)))
+        [own] = world.run("shop", mounts=(MountSpec(MountType.VOLUME, "/d", "shop_db"),))
+        [other] = world.run("bank")
+        for task_id in (own, other):
+            await world.until_state(task_id, TaskState.RUNNING)
+        started = [attempt.launch for attempt in world.host.attempts.values()]
+        for launches in (world.host.prepared, started):
+            assert {o.job: (o.app, o.must_prove_access, o.volume_claims) for o in launches} == {
+                "shop": ("shop", not is_granted, {"shop_db": "shop"}),
+                "bank": ("", False, {}),
+            }
 
     in_world(scenario)
