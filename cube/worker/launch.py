@@ -114,6 +114,8 @@ def with_app_limits(launch: Launch, apps: dict[str, App]) -> Launch:
         for owner, record in apps.items()
         if NameKind.VOLUME.of(volume) in record.claimed
     }
+    if app:  # releasing a claimed name must not let a waiting task mount the older data
+        claims |= {one: app for one in volumes if not apps[app].may_use(NameKind.VOLUME.of(one))}
     must_prove_access = bool(app) and not apps[app].may_use(NODE_IMAGES)
     return msgspec.structs.replace(
         launch, app=app, must_prove_access=must_prove_access, volume_claims=claims

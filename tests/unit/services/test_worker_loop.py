@@ -315,3 +315,14 @@ def test_driver_is_told_the_limits_of_the_jobs_application(is_granted: bool) -> 
             }
 
     in_world(scenario)
+
+
+def test_release_of_a_claimed_volume_does_not_open_it_to_the_job() -> None:
+    async def scenario(world: World) -> None:
+        world.states.do(ChangeApp("shop", AppAction.ASSIGN, ("job=shop",)))
+        world.run("shop", mounts=(MountSpec(MountType.VOLUME, "/d", "shop_db"),))
+        world.states.do(ChangeApp("shop", AppAction.RELEASE, ("volume=shop_db",)))
+        await world.until(lambda: world.host.prepared)
+        assert world.host.prepared[0].volume_claims == {"shop_db": "shop"}
+
+    in_world(scenario)
