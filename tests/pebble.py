@@ -110,6 +110,11 @@ class Pebble:
         """The CA of the certificates that it issues."""
         return self._get(f"{self._management}/roots/0")
 
+    def status(self, serial: int) -> str:
+        """Return Valid or Revoked for the certificate with this serial number."""
+        found = self._get(f"{self._management}/cert-status-by-serial/{serial:032x}")
+        return str(json.loads(found)["Status"])
+
     def close(self) -> None:
         for process in self._processes:
             process.kill()

@@ -176,7 +176,7 @@ _NODES = (
     _route("GET", "/v1/nodes/{node}", _VIEWER, _READ, nodes.show_node),
     _route("GET", "/v1/nodes/{node}/stats", _VIEWER, _READ, stats.show_node_stats),
     _route("GET", "/v1/nodes/{node}/debug", _OPERATOR, _READ, node_debug.show_debug),
-    _route("DELETE", "/v1/nodes/{node}", _OPERATOR, _WRITE, nodes.remove_node),
+    _route("DELETE", "/v1/nodes/{node}", _OPERATOR, _WRITE, nodes.remove_node, "compromised"),
     _route(
         "POST", "/v1/nodes/{node}/plan", _VIEWER, _READ, plans.plan_node, body=plans.NodePlanBody,
     ),

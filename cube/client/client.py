@@ -201,8 +201,9 @@ class Client(BaseClient):
     def ca(self) -> CaView:
         return self._get("/v1/cluster/ca", CaView)
 
-    def rotate_ca(self, reason: str = "") -> CaView:
-        return self._write_json("POST", "/v1/cluster/rotate-ca", CaView, {"reason": reason})
+    def rotate_ca(self, reason: str = "", *, compromised: bool = False) -> CaView:
+        body = {"reason": reason, **({"compromised": True} if compromised else {})}
+        return self._write_json("POST", "/v1/cluster/rotate-ca", CaView, body)
 
     # Jobs
 
@@ -395,8 +396,9 @@ class Client(BaseClient):
     def node_stats(self, node: str) -> NodeStatsView:
         return self._get(_node(node, "/stats"), NodeStatsView)
 
-    def remove_node(self, node: str) -> NodeChanged:
-        return self._write("DELETE", _node(node), NodeChanged)
+    def remove_node(self, node: str, *, compromised: bool = False) -> NodeChanged:
+        query = {"compromised": "1"} if compromised else None
+        return self._write("DELETE", _node(node), NodeChanged, query=query)
 
     def plan_node(self, node: str, action: str, deadline: str = "5m") -> NodePlanView:
         """What draining or losing (`action`: drain or lose) the node would come to."""

@@ -52,6 +52,7 @@ class SiteCertificate(msgspec.Struct, frozen=True, kw_only=True):
     from_ms: int = 0
     until_ms: int = 0
     authority: str = ""
+    thefts: int = 0  # rises with each theft, so that an order that began earlier is refused
 
 
 class Challenge(msgspec.Struct, frozen=True):

@@ -19,7 +19,7 @@ from cube.model.lifecycle import Health, NodeStatus, TaskState
 from cube.model.network import NetworkSettings
 from cube.model.repository import PushedImage
 from cube.model.restarts import AnnounceRestart
-from cube.model.rotation import RotationPhase
+from cube.model.rotation import ResealedValue, RotationPhase
 from cube.model.spec import JobSpec, PlacementPolicy
 from cube.model.stored import StoredKind
 from cube.model.trust import GossipKey, RevokeTokens, TokenRecord, TokenRole
@@ -113,6 +113,7 @@ class RemoveNode(msgspec.Struct, frozen=True, tag="remove_node"):
     """Of a node that is down or has left. Its tasks are gone with it, but for what batch jobs have done."""
 
     node_id: NodeId
+    compromised: bool = False  # remove it even if it is up, and wait for none of its leases
 
 
 class SubmitJob(msgspec.Struct, frozen=True, tag="submit"):
@@ -417,17 +418,7 @@ class BeginCaRotation(msgspec.Struct, frozen=True, tag="ca_begin"):
     cluster_key_id: str
     reason: str = ""
     replaces: str = ""
-
-
-class ResealedValue(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """The same value of a secret in another envelope. `was`: the fingerprint that it has now; another
-    value under this version since then stays as it is."""
-
-    name: str
-    version: int
-    was: bytes
-    data: bytes
-    fingerprint: bytes
+    compromised: bool = False  # see CaRotation
 
 
 class ResealSecrets(msgspec.Struct, frozen=True, tag="ca_reseal"):

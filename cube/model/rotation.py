@@ -26,6 +26,17 @@ class RotationPhase(enum.StrEnum):
     CERTIFY = "certify"  # shows a certificate of the new CA
 
 
+class ResealedValue(msgspec.Struct, frozen=True, array_like=True, gc=False):
+    """The same value of a secret in another envelope. `was`: the fingerprint that it has now; another
+    value under this version since then stays as it is."""
+
+    name: str
+    version: int
+    was: bytes
+    data: bytes
+    fingerprint: bytes
+
+
 class CaRotation(msgspec.Struct, frozen=True, kw_only=True):
     """`ca_key_sealed`: with the new cluster key, whose id is `cluster_key_id`. `actor`, `reason`: who
     wanted it, and why."""
@@ -37,6 +48,9 @@ class CaRotation(msgspec.Struct, frozen=True, kw_only=True):
     begun_at_ms: int = 0
     actor: str = ""
     reason: str = ""
+    compromised: bool = (
+        False  # the old key was stolen, so site certificates are replaced afterwards
+    )
 
     def __repr__(self) -> str:
         return f"CaRotation({self.phase}, key {self.cluster_key_id})"

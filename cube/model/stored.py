@@ -102,6 +102,7 @@ class StoredVersion(msgspec.Struct, frozen=True, kw_only=True):
     former_fingerprint: bytes = b""
     is_ordered: bool = False
     origin: str = ""
+    is_exposed: bool = False  # Cube made it, a thief has it, and Cube will replace it
 
     def __repr__(self) -> str:
         return f"StoredVersion({self.version}, {self.size_bytes} bytes)"

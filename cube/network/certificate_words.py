@@ -23,7 +23,9 @@ def site_view(state: ClusterState, name: str, now_ms: int) -> SiteView:
     if one is not None and secret is not None and one.until_ms > now_ms:
         trouble = "ingress_acme is off" if is_off else _trouble(one, now_ms)
         renewal = f"; not renewed: {trouble}" if trouble else ""
-        return SiteView(name, "valid", f"valid until {_date(one.until_ms)}{renewal}", trouble)
+        stolen = "; its key may be stolen" if secret.newest.is_exposed else ""
+        text = f"valid until {_date(one.until_ms)}{stolen}{renewal}"
+        return SiteView(name, "valid", text, trouble)
     if is_off:
         return SiteView(name, "none", "not ordered: ingress_acme is off", "ingress_acme is off")
     if one is None or one.stage is CertificateStage.VALID:

@@ -100,7 +100,8 @@ def _due_ms(
     if one.stage is CertificateStage.FAILED:
         return one.retry_at_ms
     is_other = one.authority != state.settings.certificates.acme
-    if is_other or secret_of(state, name) is None:
+    secret = secret_of(state, name)
+    if is_other or secret is None or secret.newest.is_exposed:
         return 0
     return one.from_ms + (one.until_ms - one.from_ms) * 2 // 3
 
@@ -173,6 +174,7 @@ def valid(
         from_ms=from_ms,
         until_ms=until_ms,
         authority=settings.acme,
+        thefts=one.thefts,
     )
 
 

@@ -7,7 +7,7 @@ from typing import Protocol
 import msgspec
 
 
-class CertificateOrder(msgspec.Struct, frozen=True, kw_only=True):
+class CertificateOrder(msgspec.Struct, frozen=True, kw_only=True, tag="order"):
     """For a host name. `account_key`: PEM; empty: there is no account yet. `order_url`, `certificate_key`:
     of an order that another leader began; empty: a new one."""
 
@@ -18,9 +18,22 @@ class CertificateOrder(msgspec.Struct, frozen=True, kw_only=True):
     account_key: str = ""
     order_url: str = ""
     certificate_key: str = ""
+    # The key of an account to deactivate first: its authorizations would let a thief get certificates.
+    stolen_account_key: str = ""
 
     def __repr__(self) -> str:
         return f"CertificateOrder({self.name}, {self.directory})"
+
+
+class Revocation(msgspec.Struct, frozen=True, kw_only=True, tag="revocation"):
+    """A certificate whose key was stolen. `pem` has the key, followed by the chain."""
+
+    directory: str
+    ca_pem: str = ""
+    pem: str
+
+    def __repr__(self) -> str:
+        return f"Revocation({self.directory})"
 
 
 class Issued(msgspec.Struct, frozen=True, kw_only=True):
@@ -62,6 +75,10 @@ class CertificateAuthority(Protocol):
         """A certificate; ends within ORDER_S. When it is cancelled nothing goes on. Raises OrderRefused;
         and Unavailable when the authority cannot be asked, or was not ready in time: the order can be gone
         on with."""
+        ...
+
+    async def revoke(self, revocation: Revocation) -> None:
+        """Revoke a certificate, within ORDER_S. Raises OrderRefused, Unavailable."""
         ...
 
 

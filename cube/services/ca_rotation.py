@@ -18,14 +18,13 @@ from cube.model.cluster import ClusterState, Node
 from cube.model.commands import (
     Body,
     EndRotationPhase,
-    ResealedValue,
     ResealSecrets,
 )
 from cube.model.errors import BadPacket, OutcomeUnknown, Unavailable
 from cube.model.ids import NodeId
 from cube.model.lifecycle import NodeStatus
 from cube.model.outcome import Rejected
-from cube.model.rotation import CaRotation, RotationPhase, sealed_with
+from cube.model.rotation import CaRotation, ResealedValue, RotationPhase, sealed_with
 from cube.model.stored import Stored, StoredVersion
 from cube.model.trust import NodeKeys, TrustState, key_id
 from cube.ports.clock import Clock

@@ -17,7 +17,7 @@ from cube.model.certificates import ACCOUNT, ORDER, CertificateSettings, SiteCer
 from cube.model.commands import AdvanceCertificate, Body, ForgetCertificates, OwnSecret
 from cube.model.errors import OutcomeUnknown, Unavailable
 from cube.model.outcome import Rejected
-from cube.model.stored import CERT
+from cube.model.stored import CERT, StoredKind, StoredRef
 from cube.network import certificates as machine
 from cube.network.certified_names import certified_names
 from cube.ports.certificates import (
@@ -26,6 +26,7 @@ from cube.ports.certificates import (
     NameLooks,
     OrderRefused,
     Reached,
+    Revocation,
 )
 from cube.ports.clock import Clock
 from cube.services.proposer import Propose
@@ -148,6 +149,11 @@ class Leading:
     def _kept(self, name: str) -> str:
         return (self._means.secrets.kept(name) or b"").decode()
 
+    def _stolen(self, name: str) -> str:
+        """Return the value of a secret that is marked as exposed, or an empty string."""
+        secret = self._means.states.state.stored.get(StoredRef(StoredKind.SECRET, name).key)
+        return self._kept(name) if secret is not None and secret.newest.is_exposed else ""
+
     async def advance(
         self,
         certificate: SiteCertificate,
@@ -212,7 +218,7 @@ class Leading:
             await self.advance(one)
         order = self._what_to_order(name, settings)
         _log.info("certificate_ordering name=%s goes_on=%s", name, bool(order.order_url))
-        secrets = {}
+        secrets, stolen = {}, self._stolen(f"{CERT}{name}")
         try:
             issued = await means.authority.order(order, _Desk(self, one, settings.acme))
         except OrderRefused as refusal:
@@ -230,6 +236,18 @@ class Leading:
             _log.info("certificate_valid name=%s", name)
         if after != one:
             await self.advance(after, secrets)
+        if secrets and stolen:
+            revocation = Revocation(directory=one.authority, ca_pem=settings.acme_ca, pem=stolen)
+            await self._revoke(name, revocation)
+
+    async def _revoke(self, name: str, revocation: Revocation) -> None:
+        """Try once to revoke a certificate that has been replaced."""
+        try:
+            await self._means.authority.revoke(revocation)
+        except (OrderRefused, Unavailable) as error:
+            _log.warning("certificate_not_revoked name=%s cause=%s", name, error)
+        else:
+            _log.info("certificate_revoked name=%s", name)
 
     def _what_to_order(self, name: str, settings: CertificateSettings) -> CertificateOrder:
         """With what an order for this name has come to, under whichever leader."""
@@ -240,6 +258,8 @@ class Leading:
             ca_pem=settings.acme_ca,
             account_key=self._kept(ACCOUNT),
         )
+        if stolen := self._stolen(ACCOUNT):
+            return msgspec.structs.replace(order, account_key="", stolen_account_key=stolen)
         try:
             kept = msgspec.json.decode(self._kept(ORDER), type=_KeptOrder)
         except msgspec.DecodeError:  # there is none

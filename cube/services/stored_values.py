@@ -11,11 +11,11 @@ from collections.abc import Callable
 import msgspec
 
 from cube.model.cluster import ClusterState
-from cube.model.commands import ResealedValue
 from cube.model.errors import BadPacket, DriverFailed, Unavailable
 from cube.model.ids import TaskId
 from cube.model.launch import Launch, LaunchValue
 from cube.model.redaction import hide_values
+from cube.model.rotation import ResealedValue
 from cube.model.stored import (
     FINGERPRINT_BYTES,
     Stored,

@@ -64,6 +64,9 @@ def _wrong(draft: Draft, body: c.AdvanceCertificate) -> Rejected | None:
     secret = draft.stored(_key(f"{CERT}{name}"))
     if secret is not None and secret.is_users:
         return Rejected(RejectReason.CONFLICT, f"secret {CERT}{name} was set by a user, and stays")
+    known = draft.certificates.get(name)
+    if known is not None and known.thefts != body.certificate.thefts:
+        return Rejected(RejectReason.CONFLICT, "the keys of this order may have been stolen")
     if name not in draft.certificates and len(draft.certificates) >= CERTIFICATES_MAX:
         return Rejected(RejectReason.LIMIT, f"{CERTIFICATES_MAX} certificates are the limit")
     own = (ACCOUNT, ORDER, f"{CERT}{name}")

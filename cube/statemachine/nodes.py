@@ -196,13 +196,14 @@ def remove(draft: Draft, body: c.RemoveNode) -> Outcome:
     node = draft.node(body.node_id)
     if node is None:
         return _missing(body.node_id)
-    if not node.may_be_removed:
+    if not node.may_be_removed and not body.compromised:
         return Rejected(
             RejectReason.REFUSED,
             f"node {node.name} is {node.standing}; only a node that is down can be removed",
         )
     tasks, is_careful = draft.tasks_of_node(node.id), draft.level >= CAREFUL_REMOVAL
-    if is_careful and (why := why_kept(node, tasks, draft.job, draft.now_ms)):
+    why = "" if body.compromised else why_kept(node, tasks, draft.job, draft.now_ms)
+    if is_careful and why:
         return Rejected(RejectReason.REFUSED, why)
     for task in tasks:
         if is_careful and _is_result(draft, task):

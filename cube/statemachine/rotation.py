@@ -11,10 +11,11 @@ from collections.abc import Callable, Iterable
 import msgspec
 
 from cube.model import commands as c
+from cube.model.certificates import ORDER
 from cube.model.cluster import ClusterState, Node, NodeFacts
 from cube.model.ids import NodeId
 from cube.model.outcome import Done, Outcome, Rejected, RejectReason
-from cube.model.rotation import CaRotation, RotationPhase, sealed_with
+from cube.model.rotation import CaRotation, ResealedValue, RotationPhase, sealed_with
 from cube.model.stored import FINGERPRINT_BYTES, Stored, StoredKind, StoredRef, StoredVersion
 from cube.model.stored import SEALED_BYTES_MAX as VALUE_SEALED_BYTES_MAX
 from cube.model.trust import (
@@ -159,6 +160,7 @@ def _begin(draft: Draft, body: c.BeginCaRotation) -> Outcome:
         begun_at_ms=draft.now_ms if present is None else present.begun_at_ms,
         actor=draft.actor if present is None else present.actor,
         reason=body.reason if present is None else present.reason,
+        compromised=body.compromised or (present is not None and present.compromised),
     )
     # Who was removed may know the join tokens, and they name the old CA.
     change_trust(
@@ -207,7 +209,7 @@ def _reseal(draft: Draft, body: c.ResealSecrets) -> Outcome:
     return Done(changed)
 
 
-def _reseal_one(draft: Draft, value: c.ResealedValue) -> bool:
+def _reseal_one(draft: Draft, value: ResealedValue) -> bool:
     """False where there is another value now, or none: the leader looks again."""
     stored = draft.stored(StoredRef(StoredKind.SECRET, value.name).key)
     version = None if stored is None else stored.at(value.version)
@@ -239,6 +241,8 @@ def _end_phase(draft: Draft, body: c.EndRotationPhase) -> Outcome:
         change_trust(draft, f"ca_rotation_{following}", rotation=after)
         return Done()
     _forget_fingerprints(draft)
+    if rotation.compromised:  # not earlier: the new keys must be sealed with the new cluster key
+        _expose_site_keys(draft)
     change_trust(
         draft,
         "ca_rotated",
@@ -249,6 +253,22 @@ def _end_phase(draft: Draft, body: c.EndRotationPhase) -> Outcome:
         cluster_key_id=rotation.cluster_key_id,
     )
     return Done()
+
+
+def _expose_site_keys(draft: Draft) -> None:
+    """Mark the ACME account and all ordered certificates for replacement, and cancel the open order.
+
+    The certificates stay in use until their replacements arrive.
+    """
+    draft.drop_stored(StoredRef(StoredKind.SECRET, ORDER).key)
+    for secret in draft.every_stored():
+        if not secret.is_users:
+            version = msgspec.structs.replace(secret.newest, is_exposed=True)
+            draft.put_stored(msgspec.structs.replace(secret, versions=(version,)))
+    for one in sorted(draft.certificates.values(), key=lambda one: one.name):
+        draft.certificates[one.name] = msgspec.structs.replace(
+            one, thefts=one.thefts + 1, failures=0, retry_at_ms=0
+        )
 
 
 def _forget_fingerprints(draft: Draft) -> None:

@@ -25,6 +25,7 @@ from cube.ports.certificates import (
     CertificateOrder,
     Issued,
     OrderRefused,
+    Revocation,
 )
 from tests import pebble
 from tests.fakes.authority import FakeAuthority
@@ -298,3 +299,23 @@ async def test_a_look_at_a_name_says_what_an_authority_would_find() -> None:
         site.close()
     silent = await HttpNameLooks(free_port()).look("localhost", "token", "answer")
     assert not silent.leads_here and not silent.is_answered
+
+
+async def test_stolen_account_is_deactivated_and_stolen_certificate_revoked(rig: Rig) -> None:
+    first = Desk(rig)
+    old = await ordered(rig, first)
+    stolen = first.order.account_key
+    for _ in range(2):  # the next leader may repeat it
+        second = Desk(rig)
+        await ordered(rig, second, msgspec.structs.replace(rig.order, stolen_account_key=stolen))
+        assert second.order.account_key not in ("", stolen)
+        await rig.authority.revoke(
+            Revocation(
+                directory=rig.order.directory, ca_pem=rig.order.ca_pem, pem=old.key + old.chain
+            )
+        )
+    with pytest.raises(OrderRefused, match="deactivated"):
+        await ordered(rig, Desk(rig), msgspec.structs.replace(rig.order, account_key=stolen))
+    if isinstance(rig, AcmeRig):
+        serial = x509.load_pem_x509_certificate(old.chain.encode()).serial_number
+        assert rig.pebble.status(serial) == "Revoked"

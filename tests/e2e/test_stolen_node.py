@@ -255,8 +255,14 @@ def test_a_compromised_node_is_removed_and_all_keys_are_replaced(
     for node in (kept, third):
         secure.cube("node", "cordon", node.name)
     secure.run("-", stdin=JOB.replace("count = 4", "count = 1").encode())
-    gone.kill()
-    wait_for("it is declared down", lambda: "down" in secure.cube("node", "ls").stdout)
+    secure.voters(3)
+    assert secure.leader() is gone  # it keeps running, and is not asked to do anything
+    gone_id = gone.get("/v1/status")["node"]["id"]
+    old_keys = json.loads((gone.directory / "keys.json").read_bytes())["gossip_keys"]
+    asked_itself = secure.cube(
+        "node", "rm", gone.name, "--compromised", "--yes", at=gone, code=None
+    )
+    assert "--addr of another node" in asked_itself.stderr
     copy = tmp_path / "copy.crt"  # as users elsewhere have it
     copy.write_bytes((gone.directory / "ca.crt").read_bytes())
     token = (gone.directory / "operator-token").read_text().strip()
@@ -273,11 +279,17 @@ def test_a_compromised_node_is_removed_and_all_keys_are_replaced(
     assert token in on_disk
     nothing = tmp_path / "nothing"
     said = secure.cube(
-        *user, "node", "rm", gone.name, "--compromised", "--yes", data_dir=nothing, timeout_s=200
-    ).stderr
+        *user, "node", "rm", gone.name, "--compromised", "--yes",
+        at=kept, data_dir=nothing, timeout_s=200,
+    ).stderr  # fmt: skip
+    gone.kill()
+    for node in (kept, third):
+        keys = json.loads((node.directory / "keys.json").read_bytes())["gossip_keys"]
+        assert set(keys).isdisjoint(old_keys)
+    assert gone_id not in secure.cube(*user, "-o", "json", "node", "ls", data_dir=nothing).stdout
     for sentence in (
         "secrets of jobs that ran there: password\n", "so these too: other\n", "the new keys go to n2, n3",
-        f"added the cluster's new CA to {copy}", "replaced the CA",
+        f"added the cluster's new CA to {copy}", "replaced the CA", "cube events --topic audit",
     ):  # fmt: skip
         assert sentence in said
     assert "no nodes" not in secure.cube(*user, "node", "ls", data_dir=nothing).stdout

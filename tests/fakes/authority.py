@@ -7,7 +7,7 @@ from collections.abc import Callable
 import msgspec
 
 from cube.model.errors import Unavailable
-from cube.ports.certificates import CertificateOrder, Issued, OrderRefused, OrderStore
+from cube.ports.certificates import CertificateOrder, Issued, OrderRefused, OrderStore, Revocation
 
 VALID_MS = 90 * 86_400_000
 
@@ -29,9 +29,20 @@ class FakeAuthority:
         self.orders: dict[str, _Order] = {}
         self.accounts: list[str] = []
         self.is_away = False
+        self.deactivated: set[str] = set()
+        self.revoked: set[str] = set()
+
+    async def revoke(self, revocation: Revocation) -> None:
+        self._reach()
+        self.revoked.add(revocation.pem)
 
     async def order(self, order: CertificateOrder, desk: OrderStore) -> Issued:
+        if order.stolen_account_key:
+            self._reach()
+            self.deactivated.add(order.stolen_account_key)
         account = order.account_key
+        if account in self.deactivated:
+            raise OrderRefused("the account is deactivated")
         if not account:
             account = f"account key {len(self.accounts) + 1}"
             await desk.keep_account(account)

@@ -254,3 +254,23 @@ def test_container_started_during_a_downgrade_keeps_its_network(lab: Lab) -> Non
     lab.start(2)
     lab.apply(2)
     assert set(lab.ask("1t2", DB2, timeout_s=SILENCE_S * 5)) == {f"2t2 saw {WEB}"}
+
+
+@pytest.mark.parametrize("has_other_peer", [True, False])
+def test_removed_node_that_keeps_running_reaches_no_task(lab: Lab, has_other_peer: bool) -> None:
+    def is_reached() -> bool:
+        return "1t3" in lab.ask_udp("2t2", DB1, timeout_s=SILENCE_S)
+
+    until(is_reached)
+    hosts, key = lab.cluster.hosts, lab.cluster.keys[2]
+    lab.cluster.hosts = {1: hosts[1], **({3: lab.address(3)} if has_other_peer else {})}
+    try:
+        lab.apply(1)  # node 2 ignores its removal
+        assert not is_reached()
+        if lab.cluster.transport is Transport.WIREGUARD and lab.names(1).tunnel in lab.run(
+            1, "ip", "link"
+        ):
+            assert key not in lab.run(1, "wg", "show", lab.names(1).tunnel, "peers")
+    finally:
+        lab.cluster.hosts = hosts
+        lab.apply(1)

@@ -20,7 +20,7 @@ from cube.model.network import Mesh, MeshKind, NetworkSettings
 from cube.model.repository import Blob, PushedImage
 from cube.model.resources import Resources
 from cube.model.restarts import AnnounceRestart
-from cube.model.rotation import RotationPhase
+from cube.model.rotation import ResealedValue, RotationPhase
 from cube.model.spec import (
     CronSpec,
     DriverName,
@@ -228,7 +228,7 @@ def rotation_bodies() -> tuple[st.SearchStrategy[c.Body], ...]:
     )  # fmt: skip
     reseal = st.builds(
         lambda id_, was: c.ResealSecrets(
-            id_, (c.ResealedValue("s", 1, was.rjust(32, b"."), sealed(id_), b"r" * 32),)
+            id_, (ResealedValue("s", 1, was.rjust(32, b"."), sealed(id_), b"r" * 32),)
         ),
         ids, st.sampled_from([b"one", b"two"]),
     )  # fmt: skip
@@ -400,7 +400,7 @@ def bodies() -> st.SearchStrategy[c.Body]:
             NODES,
             st.dictionaries(st.text(max_size=2), st.text(max_size=2), max_size=2),
         ),
-        st.builds(c.RemoveNode, NODES),
+        st.builds(c.RemoveNode, NODES, st.booleans()),
         st.builds(RelocateVolume, st.just("data"), NODES, NODES | st.just("")),
         trust_bodies(),
         stored_bodies(),

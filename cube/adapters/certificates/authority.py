@@ -6,9 +6,11 @@ The library that speaks ACME takes 24 MB, for an order every two months: the age
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import os
 import sys
 from asyncio.subprocess import PIPE, Process
+from collections.abc import AsyncIterator
 
 import msgspec
 
@@ -20,11 +22,19 @@ from cube.adapters.certificates.talk import (
     KeepAccount,
     KeepOrder,
     Refused,
+    Request,
     Said,
 )
 from cube.model.errors import Unavailable
 from cube.model.units import format_duration
-from cube.ports.certificates import ORDER_S, CertificateOrder, Issued, OrderRefused, OrderStore
+from cube.ports.certificates import (
+    ORDER_S,
+    CertificateOrder,
+    Issued,
+    OrderRefused,
+    OrderStore,
+    Revocation,
+)
 
 MODULE = "cube.adapters.certificates.ordering"
 
@@ -38,6 +48,20 @@ class AcmeAuthority:
         self._timeout_s = timeout_s
 
     async def order(self, order: CertificateOrder, store: OrderStore) -> Issued:
+        async with self._process(order) as process:
+            return await _talk(process, store)
+
+    async def revoke(self, revocation: Revocation) -> None:
+        async with self._process(revocation) as process:
+            said = await _hear(process)
+        if isinstance(said, Refused):
+            raise OrderRefused(said.message, said.retry_after_ms)
+        if isinstance(said, Disturbed):
+            raise Unavailable(said.message)
+
+    @contextlib.asynccontextmanager
+    async def _process(self, request: Request) -> AsyncIterator[Process]:
+        """Start a process for the request, and end it with the block or at the timeout."""
         try:
             process = await asyncio.create_subprocess_exec(
                 sys.executable, "-P", "-m", MODULE,
@@ -50,16 +74,16 @@ class AcmeAuthority:
             raise Unavailable(f"cannot run {sys.executable}: {error.strerror}") from error
         try:
             async with asyncio.timeout(self._timeout_s):
-                return await _talk(process, order, store)
+                await _say(process, msgspec.json.encode(request))
+                yield process
         except TimeoutError:
             waited = format_duration(int(self._timeout_s * 1000))
-            raise Unavailable(f"{order.directory} was not ready within {waited}") from None
+            raise Unavailable(f"{request.directory} was not ready within {waited}") from None
         finally:
             await _end(process)
 
 
-async def _talk(process: Process, order: CertificateOrder, store: OrderStore) -> Issued:
-    await _say(process, msgspec.json.encode(order))
+async def _talk(process: Process, store: OrderStore) -> Issued:
     while True:
         match await _hear(process):
             case KeepAccount(key_pem=key_pem):

@@ -32,14 +32,17 @@ from cube.adapters.certificates.talk import (
     KeepAccount,
     KeepOrder,
     Refused,
+    Request,
+    Revoked,
     Said,
 )
-from cube.ports.certificates import ORDER_S, CertificateOrder, Issued
+from cube.ports.certificates import ORDER_S, CertificateOrder, Issued, Revocation
 
 REQUEST_S = 30
 NONCES_MAX = 4  # tried for each request, and each of them twice by the library
 READY_S = 180  # for the authority to ask the name, and to sign
 MESSAGE_CHARS_MAX = 400
+KEY_COMPROMISE = 1  # a reason for revocation (RFC 5280 §5.3.1)
 # Codes that say nothing about the order: the same again may work at once.
 _WEATHER = ("badNonce", "serverInternal")
 _RETRY_AFTER = re.compile(r"retry after (\d{4}-\d\d-\d\d[ T]\d\d:\d\d:\d\d)")
@@ -52,18 +55,18 @@ class _Refusal(Exception):
 def main() -> None:
     """One order, and the end. Nobody has to end it where the agent is killed."""
     signal.alarm(int(ORDER_S))
-    order = msgspec.json.decode(sys.stdin.buffer.readline(), type=CertificateOrder)
+    order = msgspec.json.Decoder(Request).decode(sys.stdin.buffer.readline())
     _say(_last_word(order))
 
 
-def _last_word(order: CertificateOrder) -> Said:
+def _last_word(order: Request) -> Said:
     try:
         if not order.ca_pem:
-            return Done(_Ordering(order, "").run())
+            return _run(order, "")
         # In memory: this process is killed when it takes too long, and would leave a file.
         with open(os.memfd_create("ca"), "wb", buffering=0) as ca_file:
             ca_file.write(order.ca_pem.encode())
-            return Done(_Ordering(order, f"/proc/self/fd/{ca_file.fileno()}").run())
+            return _run(order, f"/proc/self/fd/{ca_file.fileno()}")
     except _Refusal as refusal:
         return Refused(str(refusal))
     except errors.ValidationError as error:
@@ -83,6 +86,45 @@ def _last_word(order: CertificateOrder) -> Said:
         return Disturbed(f"cannot reach {order.directory}: {_short(error)}")
     except (errors.Error, josepy.errors.Error, ValueError, KeyError) as error:
         return Disturbed(f"{order.directory} is not an ACME server: {_short(error)}")
+
+
+def _run(request: Request, ca_file: str) -> Said:
+    if isinstance(request, Revocation):
+        _revoke(request, ca_file)
+        return Revoked()
+    if request.stolen_account_key:
+        _deactivate(request, ca_file)
+    return Done(_Ordering(request, ca_file).run())
+
+
+def _connect(directory: str, key_pem: str, ca_file: str) -> client.ClientV2:
+    """Return a client that signs its requests with the key."""
+    key = JWKEC.load(key_pem.encode())
+    net = _Network(key, alg=ES256, user_agent=f"cube/{cube.__version__}", timeout=REQUEST_S)
+    if ca_file:
+        net.verify_ssl = ca_file  # type: ignore[assignment]  # requests takes a file, too
+    return client.ClientV2(client.ClientV2.get_directory(directory, net), net)
+
+
+def _revoke(revocation: Revocation, ca_file: str) -> None:
+    """Revoke a certificate with its own key, which needs no account (RFC 8555 §7.6)."""
+    certificate = x509.load_pem_x509_certificate(revocation.pem.encode())
+    try:
+        _connect(revocation.directory, revocation.pem, ca_file).revoke(certificate, KEY_COMPROMISE)
+    except messages.Error as error:
+        if error.code != "alreadyRevoked":
+            raise
+
+
+def _deactivate(order: CertificateOrder, ca_file: str) -> None:
+    """Deactivate the stolen account, if the authority still knows it (RFC 8555 §7.3.6)."""
+    acme = _connect(order.directory, order.stolen_account_key, ca_file)
+    try:
+        unknown = messages.RegistrationResource(body=messages.Registration())
+        acme.deactivate_registration(acme.query_registration(unknown))
+    except messages.Error as error:
+        if error.code not in ("accountDoesNotExist", "unauthorized"):
+            raise
 
 
 def _say(said: Said) -> None:
@@ -117,13 +159,8 @@ class _Ordering:
             account_key = _new_key()
             _agree(KeepAccount(account_key))
         self._key = JWKEC.load(account_key.encode())
-        self._net = _Network(
-            self._key, alg=ES256, user_agent=f"cube/{cube.__version__}", timeout=REQUEST_S
-        )
-        if ca_file:
-            self._net.verify_ssl = ca_file  # type: ignore[assignment]  # requests takes a file, too
-        directory = client.ClientV2.get_directory(order.directory, self._net)
-        self._acme = client.ClientV2(directory, self._net)
+        self._acme = _connect(order.directory, account_key, ca_file)
+        self._net = self._acme.net
 
     def run(self) -> Issued:
         self._sign_in()

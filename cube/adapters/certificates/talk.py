@@ -1,15 +1,18 @@
 """What the agent and the process that orders a certificate say to each other: a line of JSON each.
 
-The process gets a CertificateOrder, and an empty line after each Keep… and Answer, once the cluster has it.
+The process gets a Request, and an empty line after each Keep… and Answer, once the cluster has it.
 """
 
 from __future__ import annotations
 
 import msgspec
 
-from cube.ports.certificates import Issued
+from cube.ports.certificates import CertificateOrder, Issued, Revocation
 
 LINE_BYTES_MAX = 1 << 20  # a chain has a few KiB
+
+
+Request = CertificateOrder | Revocation
 
 
 class KeepAccount(msgspec.Struct, frozen=True, tag="account"):
@@ -30,6 +33,10 @@ class Done(msgspec.Struct, frozen=True, tag="done"):
     issued: Issued
 
 
+class Revoked(msgspec.Struct, frozen=True, tag="revoked"):
+    pass
+
+
 class Refused(msgspec.Struct, frozen=True, tag="refused"):
     message: str
     retry_after_ms: int = 0
@@ -41,4 +48,4 @@ class Disturbed(msgspec.Struct, frozen=True, tag="disturbed"):
     message: str
 
 
-Said = KeepAccount | KeepOrder | Answer | Done | Refused | Disturbed
+Said = KeepAccount | KeepOrder | Answer | Done | Revoked | Refused | Disturbed

@@ -16,6 +16,7 @@ from cube.statemachine.rotation import behind, sealed_otherwise
 
 class RotateBody(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     reason: str = ""
+    compromised: bool = False  # also replace the ACME account and the certificates ordered with it
 
 
 async def show_ca(call: Call) -> Reply[CaView]:
@@ -33,7 +34,8 @@ async def rotate_ca(call: Call) -> Reply[CaView]:
     await call.catch_up()
     is_new = call.state.trust.rotation is None
     if is_new:
-        await call.propose(call.api.tokens.new_ca(body.reason), data)
+        begin = call.api.tokens.new_ca(body.reason)
+        await call.propose(msgspec.structs.replace(begin, compromised=body.compromised), data)
     return call.json(_view(call, begun=is_new), 202 if is_new else 200)
 
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import re
 
 import msgspec
@@ -22,6 +23,7 @@ from cube.api.lookup import find_node
 from cube.model import commands
 from cube.model.cluster import ClusterState, Node
 from cube.model.commands import Body
+from cube.model.errors import OutcomeUnknown, Unavailable
 from cube.model.ids import NodeId
 from cube.model.leases import why_kept
 from cube.model.lifecycle import NodeStatus
@@ -88,8 +90,9 @@ async def show_node(call: Call) -> Reply[NodeView]:
 
 
 async def remove_node(call: Call) -> Reply[NodeChanged]:
-    """Remove a node that is down from the cluster."""
+    """Remove a node that is down from the cluster, or with `compromised` any node."""
     data = await read_nothing(call)
+    compromised = query.flag(call.query, "compromised")
     word = call.path("node")
     try:
         node = await call.find(find_node, word)
@@ -98,12 +101,45 @@ async def remove_node(call: Call) -> Reply[NodeChanged]:
             raise
         # Perhaps the first try removed it: its outcome is remembered by the key.
         return await _change(call, word, word, commands.RemoveNode(NodeId(word)), data)
-    _expect_ended(call, node)
+    if compromised:
+        await _prepare_expulsion(call, node)
+    else:
+        _expect_ended(call, node)
     # Its vote first: a node that is no member any more must not count. Of others apply refuses it.
     voters = {voter.address for voter in call.api.cluster.log_status().voters}
     if node.may_be_removed and node.facts.member in voters:
         await call.api.cluster.remove_vote(node.id)
-    return await _change(call, node.id, node.name, commands.RemoveNode(node.id), data)
+    return await _change(call, node.id, node.name, commands.RemoveNode(node.id, compromised), data)
+
+
+async def _prepare_expulsion(call: Call, node: Node) -> None:
+    """Check that the cluster can continue without a compromised node, and move leadership away.
+
+    A node that is up loses its vote only after its removal, so the other voters must be a majority.
+    """
+    cluster = call.api.cluster
+    if node.id == cluster.node_id():
+        raise Problem(
+            "refused",
+            f"this request went to {node.name} itself, which must not see the new keys and tokens",
+            hint="the same command with --addr of another node",
+        )
+    status = cluster.log_status()
+    voters = {voter.address for voter in status.voters}
+    if node.may_be_removed or node.facts.member not in voters:
+        return
+    others = [one for one in call.state.nodes.values() if one.id != node.id]
+    ready = {one.facts.member for one in others if one.status is NodeStatus.READY}
+    if len(voters & ready) <= len(voters) // 2:
+        raise Problem(
+            "refused",
+            f"without {node.name} there would be no quorum",
+            hint=f"start or add nodes; or disconnect {node.name} and use cube cluster recover",
+        )
+    if status.leader == node.facts.member:
+        # Only to spare an election: the other voters elect a leader once they refuse this one.
+        with contextlib.suppress(Unavailable, OutcomeUnknown):
+            await cluster.transfer_leadership(None)
 
 
 def _expect_ended(call: Call, node: Node) -> None:

@@ -83,6 +83,7 @@ QUERIES: Mapping[str, tuple[str, Schema]] = {
         {"type": "string", "default": "api", "examples": ["files shop"]},
     ),
     "prefix": ("Only jobs whose names begin like this.", _TEXT),
+    "compromised": ("1: remove the node even if it is up or may still run tasks.", _FLAG),
     "retired": ("1: instead, the volumes of removed jobs, and those that no version mounts.", _FLAG),
     "logs.since": ("Only output since then: an age, a time (RFC 3339) or Unix seconds.", _example("10m")),
     "events.since": ("Begin after this event (id or index), or with those of this age.", _example("10m")),

@@ -1,4 +1,4 @@
-"""`cube cluster rotate-ca`, and what `cube node rm --compromised` says of a node's secrets."""
+"""`cube cluster rotate-ca`, which `cube node rm --compromised` runs too."""
 
 from __future__ import annotations
 
@@ -7,6 +7,7 @@ from collections.abc import Sequence
 
 import click
 
+from cube.cli.commands.theft_advice import CERTIFICATES_REPLACED, next_steps
 from cube.cli.commands.token_revocation import list_recent_nodes, revoke_others, revoke_tokens
 from cube.cli.confirm import confirm, yes_option
 from cube.cli.context import Settings, command
@@ -14,13 +15,13 @@ from cube.cli.exits import INTERRUPTED, TIMED_OUT, CommandError, clean
 from cube.cli.output import answer, note
 from cube.client.client import Client
 from cube.client.errors import ApiProblem, NoAgent
-from cube.model.units import listed, plural
+from cube.model.levels import OWNERSHIP
+from cube.model.units import plural
 from cube.model.views.cluster import CaView
 
 POLL_S = 0.5
 SILENCE_S = 60.0  # without an answer: an election and a restart are shorter
 PATIENCE_S = 5.0  # a node that is up has done its part by then
-NAMED_MAX = 20  # secrets named in a line
 AGAIN = "cube cluster rotate-ca"
 
 _DONE = {
@@ -34,7 +35,10 @@ _PHASES = tuple(_DONE)
 @command("rotate-ca")
 @click.option("--reason", default="", help="Reason, shown to others.")
 @click.option(
-    "--revoke-tokens", "revoke", is_flag=True, help="Also remove all API tokens, and replace yours."
+    "--revoke-tokens",
+    "revoke",
+    is_flag=True,
+    help="After a theft: also replace all API tokens and the certificates that Cube ordered.",
 )
 @yes_option
 @click.option("--detach", is_flag=True, help="Return immediately.")
@@ -43,7 +47,8 @@ def rotate_ca(settings: Settings, reason: str, revoke: bool, yes: bool, detach: 
     back with what is on their disks. Tasks and agents keep running. Shows the progress; if a rotation is
     already under way, shows that one."""
     if revoke:
-        confirm(f"replace the CA and remove all API tokens{settings.at_cluster}", yes=yes)
+        action = f"replace the CA and remove all API tokens{settings.at_cluster}"
+        confirm(action, [CERTIFICATES_REPLACED], yes=yes)
         rotate_after_theft(settings, reason, keep_tokens=False, detach=detach)
         return
     if not yes and not settings.client.ca().phase:
@@ -53,13 +58,19 @@ def rotate_ca(settings: Settings, reason: str, revoke: bool, yes: bool, detach: 
 
 
 def rotate(
-    settings: Settings, reason: str, *, detach: bool, keep: Sequence[str] | None = None
+    settings: Settings,
+    reason: str,
+    *,
+    detach: bool,
+    keep: Sequence[str] | None = None,
+    compromised: bool = False,
 ) -> bool:
     """The CA is being replaced, or has been unless `detach`. Return False if somebody else had begun.
 
     With `keep`, all other tokens are removed as soon as the old CA is refused, and again at the end.
+    With `compromised`, the certificates that Cube ordered are replaced afterwards.
     """
-    shown = settings.client.rotate_ca(reason)
+    shown = settings.client.rotate_ca(reason, compromised=compromised)
     settings.follow_ca()  # soon no node shows a certificate of the old one
     if keep is not None:  # until now, a thief could pass as a node and create tokens
         revoke_others(settings.client, keep)
@@ -102,13 +113,17 @@ def rotate_after_theft(
     if settings.credentials.token:  # a cluster with --insecure has none
         note(f"if this command is interrupted: {AGAIN} --revoke-tokens")
         keep = revoke_tokens(settings, keep_tokens=keep_tokens, stolen_node_id=node_id)
-    if rotate(settings, reason, detach=detach, keep=keep):
+    replaces = settings.client.settings().feature_level >= OWNERSHIP
+    # Before the rotation, which may wait for a long time or be interrupted.
+    for line in next_steps(settings.client.stored("secret"), replaces_certificates=replaces):
+        note(line)
+    if rotate(settings, reason, detach=detach, keep=keep, compromised=replaces):
         return
     if detach:
         note(f"the thief may have those new keys: run {AGAIN} --revoke-tokens after this rotation")
         return
     note("the thief may have had those new keys, so they are replaced as well")
-    rotate(settings, reason, detach=False, keep=keep)
+    rotate(settings, reason, detach=False, keep=keep, compromised=replaces)
 
 
 class RotationWatch:
@@ -170,25 +185,3 @@ class RotationWatch:
         down = next((node.name for node in shown.waiting if node.status == "down"), None)
         if down is not None:
             note(f"start {clean(down)} again, or remove it: cube node rm {clean(down)}")
-
-
-def exposed(client: Client, node_id: str) -> list[str]:
-    """What else is to be changed once somebody has the disk of this node, a line each."""
-    jobs = {task.job for task in client.tasks(node=node_id)}
-    secrets = client.stored("secret")
-    used = [one.name for one in secrets if jobs.intersection(one.used_by)]
-    others = [one.name for one in secrets if one.name not in used]
-    lines = []
-    if used:
-        lines.append(f"secrets of jobs that ran there: {_names(used)}")
-    if others:
-        lines.append(f"every node can open all secrets, so these too: {_names(others)}")
-    return [
-        *lines,
-        "certificates of sites and the ACME account (secrets cert/NAME and acme/account), if you have any",
-        "what else was on its disk: volumes, SSH and TLS keys, logins of the Docker Engine",
-    ]
-
-
-def _names(names: list[str]) -> str:
-    return listed([clean(name) for name in names], NAMED_MAX)

@@ -12,11 +12,12 @@ from cube.cli.exits import FAILED, USAGE, CommandError, clean
 from cube.cli.output import Style, age, answer, listing, note, out, raw, table
 from cube.client.client import Client
 from cube.model.launch import DISK_FACT, DISK_SHORT
-from cube.model.levels import KEPT_DATA
+from cube.model.levels import KEPT_DATA, OWNERSHIP
 from cube.model.units import format_size, listed, plural
 from cube.model.views.nodes import NodeView
 
 VOLUMES_NAMED_MAX = 5
+STILL_RUNNING = "its tasks are replaced at once, even those with at_most_one; if the host still runs, turn it off"
 
 
 @group("node", invoke_without_command=True)
@@ -167,7 +168,7 @@ def node_label(settings: Settings, name: str, labels: tuple[str, ...]) -> None:
 @click.argument("name", metavar="NODE")
 @click.option(
     "--compromised", is_flag=True,
-    help="Its disk may be in the wrong hands: also replace the cluster's CA, keys and API tokens.",
+    help="Its disk may be in the wrong hands: also replace the CA, keys, API tokens and certificates.",
 )  # fmt: skip
 @click.option(
     "--keep-tokens",
@@ -179,9 +180,10 @@ def node_label(settings: Settings, name: str, labels: tuple[str, ...]) -> None:
 def node_rm(
     settings: Settings, name: str, compromised: bool, keep_tokens: bool, yes: bool, detach: bool
 ) -> None:
-    """Remove a node that is down permanently. Tasks with volumes there wait for `cube volume
-    recover`."""
-    from cube.cli.commands.cluster_rotate_ca import exposed, rotate_after_theft
+    """Remove a node that is down permanently, or with --compromised any node. Tasks with volumes there
+    wait for `cube volume recover`."""
+    from cube.cli.commands.cluster_rotate_ca import rotate_after_theft
+    from cube.cli.commands.theft_advice import CERTIFICATES_REPLACED, exposed
 
     if keep_tokens and not compromised:
         raise CommandError(USAGE, "--keep-tokens needs --compromised", hint=f"cube node rm {name}")
@@ -191,10 +193,14 @@ def node_rm(
     consequences = [*losses, *(["the cluster's CA and keys are replaced"] if compromised else [])]
     if compromised and not keep_tokens:
         consequences.append("all API tokens are removed, and you get a new one")
-    if consequences and found.status in ("down", "left"):  # the API refuses to remove other nodes
+    is_forced = compromised and client.settings().feature_level >= OWNERSHIP
+    if is_forced:
+        consequences += [CERTIFICATES_REPLACED, STILL_RUNNING]
+    # The API refuses to remove other nodes.
+    if consequences and (compromised or found.status in ("down", "left")):
         confirm(f"remove node {found.name}{settings.at_cluster}", consequences, yes=yes)
     advice = exposed(client, found.id) if compromised else []
-    changed = client.remove_node(name)
+    changed = client.remove_node(name, compromised=is_forced)
     answer(settings, changed)
     if not changed.changed:
         raise CommandError(FAILED, f"{name} was not removed")
@@ -208,6 +214,8 @@ def node_rm(
                 "cube cluster rotate-ca --revoke-tokens"
             )
         return
+    if is_forced and yes:
+        note(STILL_RUNNING)
     note("change these, because they were readable there:")
     for line in advice:
         note(f"  {line}")

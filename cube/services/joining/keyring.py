@@ -136,7 +136,11 @@ async def rotate_keys(
         if len(trust.gossip_keys) < 2 or not leads():
             continue
         # Who is suspect or has not said what it applied is waited for; the dead are not.
-        waited_for = [m for m in members() if m.state in ("alive", "suspect")]
+        # Neither are removed nodes and strangers: with a stolen key, they could delay this forever.
+        nodes = states.state.nodes
+        waited_for = [
+            m for m in members() if m.state in ("alive", "suspect") and m.node_id in nodes
+        ]
         step = rotation_step(trust, (m.stats.applied_index if m.stats else 0 for m in waited_for))
         if step is None:
             continue

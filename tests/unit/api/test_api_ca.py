@@ -162,3 +162,12 @@ async def test_new_token_is_saved_in_place_of_old_one_except_on_stolen_node(
     assert (saved == old, bool(printed)) == (is_stolen, is_stolen)
     assert set(api.world.state.trust.tokens) == {parse_api_token(printed or saved).id}
     assert is_stolen or file.stat().st_mode & 0o777 == 0o600
+
+
+async def test_rotation_after_theft_stays_marked_when_it_is_begun_anew(api: Served) -> None:
+    await call(api, "POST", "/v1/cluster/rotate-ca", 202, {"compromised": True})
+    first = api.world.state.trust.rotation
+    assert first is not None
+    api.world.do(api.shared.tokens.new_ca(replaces=first.cluster_key_id))
+    second = api.world.state.trust.rotation
+    assert second is not None and second != first and second.compromised

@@ -12,7 +12,7 @@ from cube.model.errors import Unavailable
 from cube.model.ids import NodeId
 from cube.model.lifecycle import NodeStatus
 from cube.ports.remote import Redirected
-from tests.builders import TERM, job_spec
+from tests.builders import TERM, facts, job_spec
 from tests.fakes.served import Served, read, served
 
 Json = dict[str, Any]
@@ -93,3 +93,25 @@ async def test_a_node_is_not_removed_while_a_singleton_may_run_there() -> None:
         api.world.now_ms += 60_000
         async with api.client.delete("/v1/nodes/n2") as response:
             await read(response)
+
+
+async def test_compromised_leader_is_removed_although_it_is_up() -> None:
+    async with served() as api:
+        api.world.do(c.RegisterNode(facts("n3")))
+        api.cluster.leader = "n2"
+        async with api.client.delete("/v1/nodes/n2?compromised=1") as response:
+            await read(response)
+        assert api.cluster.transfers == [None]
+        assert "n2" not in api.world.state.node_names
+
+
+@pytest.mark.parametrize(("name", "reason"), [("n1", "itself"), ("n2", "no quorum")])
+async def test_compromised_node_stays_if_it_is_asked_itself_or_needed_for_quorum(
+    name: str, reason: str
+) -> None:
+    async with served() as api:
+        api.world.do(c.RegisterNode(facts("n3")))
+        down(api, "n3")
+        problem = await api.problem("DELETE", f"/v1/nodes/{name}?compromised=1", 409)
+        assert reason in str(problem["detail"])
+        assert api.cluster.proposed == []

@@ -411,3 +411,9 @@ def test_a_renamed_group_is_found_until_its_tasks_stop() -> None:
     assert found == {"shop.front.sql": 0, "shop.web.sql": 1}
     cluster.report(old.id, "completed")
     assert {one.group for one in services_of(cluster.state, 0)} == {"front"}
+
+
+def test_compromised_node_is_no_peer_after_its_removal() -> None:
+    cluster = MeshCluster("n1", "n2", "n3")
+    cluster.do(c.RemoveNode(NodeId("id-n2"), compromised=True))
+    assert [peer.public_key for peer in cluster.plan("n1").peers] == ["key-n3"]

@@ -5,13 +5,17 @@ from __future__ import annotations
 import asyncio
 import contextlib
 
+import msgspec
 import pytest
 
 from cube.model import commands as c
 from cube.model.certificates import CertificateStage
 from cube.model.errors import Unavailable
-from cube.model.outcome import Rejected
+from cube.model.outcome import Done, Rejected
+from cube.model.rotation import CaRotation, RotationPhase
 from cube.model.stored import StoredKind, StoredRef
+from cube.network.certificate_words import site_view
+from cube.network.certificates import OrderNext, RestUntil, decide
 from cube.ports.certificates import Reached
 from cube.ports.cluster import Proposed
 from cube.services import certificate_loop
@@ -175,3 +179,62 @@ async def test_an_order_ends_with_the_term_of_its_leader(monkeypatch: pytest.Mon
     running.cancel()
     with contextlib.suppress(asyncio.CancelledError):
         await running
+
+
+def end_rotation(cluster: Cluster, *, compromised: bool = True) -> None:
+    """Apply the last step of a CA rotation."""
+    rotation = CaRotation(
+        phase=RotationPhase.CERTIFY,
+        ca_certificate_pem="new ca",
+        ca_key_sealed=b"key",
+        cluster_key_id="",  # as for the envelopes of Cluster.seal
+        compromised=compromised,
+    )
+    trust = msgspec.structs.replace(cluster.state.trust, rotation=rotation)
+    cluster.state = msgspec.structs.replace(cluster.state, trust=trust)
+    assert cluster.do(c.EndRotationPhase("", RotationPhase.CERTIFY)) == Done()
+
+
+async def test_certificate_is_served_until_replaced_after_theft_and_then_revoked() -> None:
+    cluster = Cluster()
+    leader = cluster.leader()
+    await leader.step()
+    old, account = cluster.kept(f"cert/{SHOP}") or b"", cluster.kept("acme/account") or b""
+    end_rotation(cluster, compromised=False)
+    assert isinstance(decide(cluster.state, [SHOP], cluster.now_ms, {}), RestUntil)
+    end_rotation(cluster)
+    assert isinstance(decide(cluster.state, [SHOP], cluster.now_ms, {}), OrderNext)
+    cluster.authority.is_away = True
+    await leader.step()
+    assert cluster.kept(f"cert/{SHOP}") == old
+    assert "may be stolen" in site_view(cluster.state, SHOP, cluster.now_ms).certificate
+    cluster.authority.is_away = False
+    await cluster.leader().step()
+    assert cluster.kept(f"cert/{SHOP}") not in (None, old)
+    assert cluster.kept("acme/account") not in (None, account)
+    assert cluster.authority.revoked == {old.decode()}
+    assert cluster.authority.deactivated == {account.decode()}
+    assert isinstance(decide(cluster.state, [SHOP], cluster.now_ms, {}), RestUntil)
+
+
+async def test_order_that_began_before_theft_yields_no_certificate(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    cluster = Cluster()
+    keep_order = certificate_loop._Desk.keep_order
+
+    async def is_stolen(self: certificate_loop._Desk, url: str, key_pem: str) -> None:
+        await keep_order(self, url, key_pem)
+        end_rotation(cluster)
+
+    async def propose(body: c.Body, *, actor: str = "") -> Proposed:
+        return Proposed(cluster.do(body, actor=actor), cluster.state.index)
+
+    monkeypatch.setattr(cluster, "propose", propose)  # refusals are expected
+    leader = cluster.leader()
+    with monkeypatch.context() as patch:
+        patch.setattr(certificate_loop._Desk, "keep_order", is_stolen)
+        await leader.step()
+    assert cluster.kept(f"cert/{SHOP}") is None
+    await cluster.leader().step()
+    assert (cluster.kept(f"cert/{SHOP}") or b"").startswith(b"key 2")

@@ -24,6 +24,7 @@ from cube.services.joining.keyring import (
     rotate_keys,
     rotation_step,
 )
+from tests.builders import facts
 from tests.builders import Machine
 from tests.fakes.disk import FakeDisk
 from tests.virtual_time import run_virtual
@@ -191,7 +192,8 @@ def test_whoever_leads_goes_on_with_a_rotation_to_its_end() -> None:
     async def main() -> None:
         cluster = Cluster()
         leads = False
-        behind = [member("b", "suspect", 0)]
+        behind = [member("id-b", "suspect", 0)]
+        await cluster.do(c.RegisterNode(facts("b")))
         asked: list[c.Body] = []
 
         async def propose(body: c.Body) -> None:
@@ -202,7 +204,8 @@ def test_whoever_leads_goes_on_with_a_rotation_to_its_end() -> None:
 
         def members() -> list[MemberView]:
             index = cluster.machine.state.index
-            return [member("a", "alive", index), member("x", "dead", 0), *behind]
+            removed = member("removed", "alive", 0)  # it keeps running, and gets no more of the log
+            return [member("a", "alive", index), member("x", "dead", 0), removed, *behind]
 
         rotation = asyncio.create_task(
             rotate_keys(cluster.machine, lambda: leads, members, propose)

@@ -9,7 +9,14 @@ import pytest
 from cube.model import commands as c
 from cube.model.lifecycle import NodeStatus
 from cube.model.outcome import Done, NodeRegistered, Rejected, RejectReason, StoredAccepted
-from cube.model.rotation import ENVELOPE_VERSION, NodeKeyFacts, RotationPhase, ca_id, sealed_with
+from cube.model.rotation import (
+    ENVELOPE_VERSION,
+    NodeKeyFacts,
+    ResealedValue,
+    RotationPhase,
+    ca_id,
+    sealed_with,
+)
 from cube.model.stored import StoredKind, StoredRef
 from cube.model.trust import GossipKey
 from cube.statemachine.snapshot import dump, load
@@ -70,7 +77,7 @@ def test_the_phases_follow_each_other_and_wait_for_every_node(machine: Machine) 
     assert end(machine, RotationPhase.SPREAD) == Done(changed=False)
     tell(machine, keys(NEW, OLD), "a", "b")
     assert "sealed with the old key" in refused(end(machine, RotationPhase.RESEAL))
-    value = c.ResealedValue("db", 1, b"f" * 32, sealed(NEW), b"n" * 32)
+    value = ResealedValue("db", 1, b"f" * 32, sealed(NEW), b"n" * 32)
     assert machine.do(c.ResealSecrets(NEW, (value,))) == Done()
     assert end(machine, RotationPhase.RESEAL) == Done()
     assert machine.state.trust.signing_ca[0] == "new ca"
@@ -104,7 +111,7 @@ def resealing(machine: Machine) -> None:
 
 def test_the_same_value_under_either_key_is_no_new_version(machine: Machine) -> None:
     resealing(machine)
-    value = c.ResealedValue("db", 1, b"f" * 32, sealed(NEW), b"n" * 32)
+    value = ResealedValue("db", 1, b"f" * 32, sealed(NEW), b"n" * 32)
     _ = machine.do(c.ResealSecrets(NEW, (value,)))
     for key, fingerprint in ((OLD, b"f"), (NEW, b"n")):
         outcome = machine.do(secret(key, fingerprint))
@@ -118,7 +125,7 @@ def test_what_was_set_meanwhile_is_not_overwritten(machine: Machine, name: str) 
     _ = machine.do(c.RemoveStored(StoredKind.SECRET, "db"))
     _ = machine.do(secret(OLD, b"2"))  # another value, and version 1 again
     before = machine.state.stored
-    value = c.ResealedValue(name, 1, b"f" * 32, sealed(NEW), b"n" * 32)
+    value = ResealedValue(name, 1, b"f" * 32, sealed(NEW), b"n" * 32)
     assert machine.do(c.ResealSecrets(NEW, (value,))) == Done(changed=False)
     assert machine.state.stored == before
 

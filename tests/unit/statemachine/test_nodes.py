@@ -258,3 +258,12 @@ def test_only_a_node_that_is_away_is_removed(status: NodeStatus, may_go: bool) -
         assert outcome.reason is RejectReason.REFUSED
         assert N1 in machine.state.nodes
     assert violations(machine.state) == []
+
+
+def test_compromised_node_is_removed_while_it_is_up_and_holds_a_lease() -> None:
+    machine = Machine("n1", "n2")
+    machine.submit(job("one", {"g": group(at_most_one=True, on_partition=OnPartition.STOP)}))
+    machine.place("one", "g", (0, "n1", ()))
+    assert machine.do(c.RemoveNode(N1, compromised=True)) == Done()
+    assert machine.state.trust.is_removed(N1)
+    assert not machine.state.tasks

@@ -1,0 +1,30 @@
+"""The advice after a theft tells Cube's certificates from uploaded ones."""
+
+from __future__ import annotations
+
+import pytest
+
+from cube.cli.commands.theft_advice import next_steps
+from cube.model.views.stored import StoredVersionView, StoredView
+
+
+def secret(name: str, actor: str) -> StoredView:
+    return StoredView(
+        name=name,
+        version=1,
+        size=1,
+        created_at=None,
+        modified_at=None,
+        used_by=(),
+        versions=(StoredVersionView(1, 1, None, actor),),
+    )
+
+
+@pytest.mark.parametrize("replaces", [True, False])
+def test_advice_names_uploaded_certificates_and_the_audit(replaces: bool) -> None:
+    secrets = [secret("cert/a.example", "cube"), secret("cert/b.example", "token:0000000c")]
+    text = "\n".join(next_steps(secrets, replaces_certificates=replaces))
+    assert "these certificates: cert/a.example\n" in text
+    assert "that you uploaded:\n  cert/b.example\n" in text
+    assert ("cube secret rm acme/account" in text) is not replaces
+    assert "cube events --topic audit" in text
