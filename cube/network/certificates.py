@@ -167,6 +167,7 @@ def failed(one: SiteCertificate, message: str, asked_ms: int, now_ms: int) -> Si
 def valid(
     one: SiteCertificate, from_ms: int, until_ms: int, settings: CertificateSettings, now_ms: int
 ) -> SiteCertificate:
+    """Return the record of a certificate that was just issued, without the earlier failures."""
     return SiteCertificate(
         name=one.name,
         stage=CertificateStage.VALID,

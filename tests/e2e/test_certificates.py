@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import itertools
 import os
-import urllib.request
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -47,10 +46,8 @@ class Proxies:
             return None
         running = self._cluster.running()
         node = running[next(self._turn) % len(running)]
-        url = f"http://{node.address}/.well-known/acme-challenge/{token}"
         try:
-            with urllib.request.urlopen(url, timeout=5) as answer:
-                text: str = answer.read().decode()
+            text = node.read(f"/.well-known/acme-challenge/{token}").decode()
         except OSError:
             return None
         self.asked.add(node.name)
@@ -138,3 +135,19 @@ def test_an_order_outlives_its_leader_and_is_not_made_twice(
     assert f"certificate of {NOWHERE}: waiting: {lost}" in cluster.cube("why", "shop").stdout
     assert proxies.asked == {node.name for node in cluster.running()}
     wait_for("no process of an order is left", lambda: not orders_under_way())
+
+
+def test_certificate_and_account_are_replaced_after_a_theft(
+    cluster: TestCluster, proxies: Proxies, authority: Pebble, tmp_path: Path
+) -> None:
+    cluster.is_secure = True
+    cluster.form(1)
+    ca = tmp_path / "pebble" / "ca.pem"
+    cluster.cube("cluster", "settings", f"ingress_acme={authority.url}", f"ingress_acme_ca={ca}")
+    run(cluster, SHOP)
+    wait_for("there is a certificate", lambda: certificate(cluster, SHOP).startswith("valid until"))
+    said = cluster.cube("cluster", "rotate-ca", "--revoke-tokens", "--yes", timeout_s=200).stderr
+    assert f"replaces and revokes these certificates: cert/{SHOP}" in said
+    wait_for("the old one is revoked", lambda: "certificate_revoked" in cluster.logs())
+    assert (authority.orders, authority.accounts) == (2, 2)
+    assert "stolen" not in certificate(cluster, SHOP)

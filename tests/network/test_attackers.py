@@ -7,6 +7,7 @@ import socket
 import struct
 from collections.abc import Iterator
 
+import msgspec
 import pytest
 
 from cube.adapters.linux_network.links import INBOUND_PORT
@@ -256,21 +257,31 @@ def test_container_started_during_a_downgrade_keeps_its_network(lab: Lab) -> Non
     assert set(lab.ask("1t2", DB2, timeout_s=SILENCE_S * 5)) == {f"2t2 saw {WEB}"}
 
 
-@pytest.mark.parametrize("has_other_peer", [True, False])
-def test_removed_node_that_keeps_running_reaches_no_task(lab: Lab, has_other_peer: bool) -> None:
+@pytest.mark.parametrize("other_peer", ["none", "without key", "with key"])
+def test_removed_node_that_keeps_running_reaches_no_task(lab: Lab, other_peer: str) -> None:
     def is_reached() -> bool:
-        return "1t3" in lab.ask_udp("2t2", DB1, timeout_s=SILENCE_S)
+        return lab.ask_udp("2t2", DB1, timeout_s=SILENCE_S).startswith("1t3")
 
     until(is_reached)
-    hosts, key = lab.cluster.hosts, lab.cluster.keys[2]
-    lab.cluster.hosts = {1: hosts[1], **({3: lab.address(3)} if has_other_peer else {})}
+    hosts, keys, tunnel = lab.cluster.hosts, lab.cluster.keys, lab.names(1).tunnel
+    lab.cluster.hosts = {1: hosts[1], **({} if other_peer == "none" else {3: lab.address(3)})}
+    lab.cluster.keys = {**keys, 3: "B" * 42 + "A=" if other_peer == "with key" else ""}
     try:
         lab.apply(1)  # node 2 ignores its removal
+        before = len(lab.talk.heard)
         assert not is_reached()
-        if lab.cluster.transport is Transport.WIREGUARD and lab.names(1).tunnel in lab.run(
-            1, "ip", "link"
-        ):
-            assert key not in lab.run(1, "wg", "show", lab.names(1).tunnel, "peers")
+        assert lab.ask_udp(1, DB1).endswith(GATE1)
+        assert lab.talk.heard[before:] == [GATE1]
+        assert f"via {GATE2} " not in lab.run(1, "ip", "route", "show", "table", "all")
+        if other_peer == "none":
+            assert tunnel not in lab.run(1, "ip", "link")
+        elif lab.cluster.transport is Transport.WIREGUARD:
+            assert keys[2] not in lab.run(1, "wg", "show", tunnel, "peers")
     finally:
-        lab.cluster.hosts = hosts
-        lab.apply(1)
+        lab.cluster.hosts, lab.cluster.keys = hosts, keys
+        for number in (1, 2):  # otherwise node 2 keeps its old WireGuard session for 15 s
+            lab.nodes[number].do(
+                "apply", msgspec.structs.replace(lab.cluster.plan(number), peers=())
+            )
+        lab.apply()
+    until(is_reached)

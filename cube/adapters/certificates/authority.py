@@ -23,6 +23,7 @@ from cube.adapters.certificates.talk import (
     KeepOrder,
     Refused,
     Request,
+    Revoked,
     Said,
 )
 from cube.model.errors import Unavailable
@@ -96,6 +97,8 @@ async def _talk(process: Process, store: OrderStore) -> Issued:
                 return issued
             case Refused(message=message, retry_after_ms=retry_after_ms):
                 raise OrderRefused(message, retry_after_ms)
+            case Revoked():
+                raise AssertionError("an order revokes no certificate")
             case Disturbed(message=message):
                 raise Unavailable(message)
         await _say(process, b"")

@@ -216,7 +216,10 @@ class LinuxNetwork:
                 self._has_tunnel = False
 
     def _connect(self, wanted: NodeNetwork, names: Names, made: Made) -> None:
-        if links.remote(wanted) and wanted.transport is Transport.WIREGUARD:
+        # Also if no peer has a key: the tunnel must forget the peers that were removed.
+        if wanted.transport is Transport.WIREGUARD and (
+            links.remote(wanted) or names.tunnel in _seen(names).links
+        ):
             written = {} if self._is_new else made.endpoints
             text = wg.configuration(wanted, self._key(), self._port, written)
             tunnel.configure(names.tunnel, text)

@@ -17,7 +17,9 @@ from cube.model.units import format_size, listed, plural
 from cube.model.views.nodes import NodeView
 
 VOLUMES_NAMED_MAX = 5
-STILL_RUNNING = "its tasks are replaced at once, even those with at_most_one; if the host still runs, turn it off"
+STILL_RUNNING = (
+    "its tasks are replaced at once, even with at_most_one; turn the host off if you can"
+)
 
 
 @group("node", invoke_without_command=True)

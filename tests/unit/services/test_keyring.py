@@ -24,8 +24,7 @@ from cube.services.joining.keyring import (
     rotate_keys,
     rotation_step,
 )
-from tests.builders import facts
-from tests.builders import Machine
+from tests.builders import Machine, facts
 from tests.fakes.disk import FakeDisk
 from tests.virtual_time import run_virtual
 
