@@ -273,6 +273,7 @@ def test_removed_node_that_keeps_running_reaches_no_task(lab: Lab, other_peer: s
         assert lab.ask_udp(1, DB1).endswith(GATE1)
         assert lab.talk.heard[before:] == [GATE1]
         assert f"via {GATE2} " not in lab.run(1, "ip", "route", "show", "table", "all")
+        assert f"{mac(2)} dev" not in lab.run(1, "bridge", "fdb", "show")
         if other_peer == "none":
             assert tunnel not in lab.run(1, "ip", "link")
         elif lab.cluster.transport is Transport.WIREGUARD:

@@ -128,6 +128,13 @@ def remove(names: Names, seen: Seen) -> str:
     return _text(lines)
 
 
+def forget(before: NodeNetwork, wanted: NodeNetwork, names: Names) -> str:
+    """Return the commands for `bridge -batch` that delete the VXLAN entries of removed peers."""
+    gone = {peer.number for peer in remote(before)} - {peer.number for peer in wanted.peers}
+    devices = (names.inbound, names.tunnel)
+    return _text([f"fdb del {mac(n)} dev {dev} self" for n in sorted(gone) for dev in devices])
+
+
 def _neighbours(wanted: NodeNetwork, names: Names, peer: Peer) -> Iterator[str]:
     entry = f"neigh replace {gateway(wanted.range, peer.number)} lladdr {mac(peer.number)}"
     yield f"{entry} dev {names.inbound} nud permanent"

@@ -171,6 +171,10 @@ class LinuxNetwork:
             self._load(rules.table(near, names, self._port, at, macs), is_whole)
             if is_moved:
                 self._connect(near, names, made)
+            if before is not None and (stale := links.forget(before, wanted, names)):
+                # Errors are ignored: WireGuard has no such entries, and the interfaces may be gone.
+                with contextlib.suppress(Unavailable):
+                    run("bridge", "-force", "-batch", "-", text=stale)
             if pins := links.pin_neighbours(names, macs, None if is_moved else self._macs):
                 run("ip", "-batch", "-", text=pins)
             self._macs = macs
