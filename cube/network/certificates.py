@@ -100,7 +100,8 @@ def _due_ms(
     if one.stage is CertificateStage.FAILED:
         return one.retry_at_ms
     is_other = one.authority != state.settings.certificates.acme
-    if is_other or secret_of(state, name) is None:
+    secret = secret_of(state, name)
+    if is_other or secret is None or secret.newest.is_exposed:
         return 0
     return one.from_ms + (one.until_ms - one.from_ms) * 2 // 3
 
@@ -166,6 +167,7 @@ def failed(one: SiteCertificate, message: str, asked_ms: int, now_ms: int) -> Si
 def valid(
     one: SiteCertificate, from_ms: int, until_ms: int, settings: CertificateSettings, now_ms: int
 ) -> SiteCertificate:
+    """Return the record of a certificate that was just issued, without the earlier failures."""
     return SiteCertificate(
         name=one.name,
         stage=CertificateStage.VALID,
@@ -173,6 +175,7 @@ def valid(
         from_ms=from_ms,
         until_ms=until_ms,
         authority=settings.acme,
+        thefts=one.thefts,
     )
 
 

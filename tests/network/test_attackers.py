@@ -7,6 +7,7 @@ import socket
 import struct
 from collections.abc import Iterator
 
+import msgspec
 import pytest
 
 from cube.adapters.linux_network.links import INBOUND_PORT
@@ -254,3 +255,34 @@ def test_container_started_during_a_downgrade_keeps_its_network(lab: Lab) -> Non
     lab.start(2)
     lab.apply(2)
     assert set(lab.ask("1t2", DB2, timeout_s=SILENCE_S * 5)) == {f"2t2 saw {WEB}"}
+
+
+@pytest.mark.parametrize("other_peer", ["none", "without key", "with key"])
+def test_removed_node_that_keeps_running_reaches_no_task(lab: Lab, other_peer: str) -> None:
+    def is_reached() -> bool:
+        return lab.ask_udp("2t2", DB1, timeout_s=SILENCE_S).startswith("1t3")
+
+    until(is_reached)
+    hosts, keys, tunnel = lab.cluster.hosts, lab.cluster.keys, lab.names(1).tunnel
+    lab.cluster.hosts = {1: hosts[1], **({} if other_peer == "none" else {3: lab.address(3)})}
+    lab.cluster.keys = {**keys, 3: "B" * 42 + "A=" if other_peer == "with key" else ""}
+    try:
+        lab.apply(1)  # node 2 ignores its removal
+        before = len(lab.talk.heard)
+        assert not is_reached()
+        assert lab.ask_udp(1, DB1).endswith(GATE1)
+        assert lab.talk.heard[before:] == [GATE1]
+        assert f"via {GATE2} " not in lab.run(1, "ip", "route", "show", "table", "all")
+        assert f"{mac(2)} dev" not in lab.run(1, "bridge", "fdb", "show")
+        if other_peer == "none":
+            assert tunnel not in lab.run(1, "ip", "link")
+        elif lab.cluster.transport is Transport.WIREGUARD:
+            assert keys[2] not in lab.run(1, "wg", "show", tunnel, "peers")
+    finally:
+        lab.cluster.hosts, lab.cluster.keys = hosts, keys
+        for number in (1, 2):  # otherwise node 2 keeps its old WireGuard session for 15 s
+            lab.nodes[number].do(
+                "apply", msgspec.structs.replace(lab.cluster.plan(number), peers=())
+            )
+        lab.apply()
+    until(is_reached)

@@ -171,6 +171,10 @@ class LinuxNetwork:
             self._load(rules.table(near, names, self._port, at, macs), is_whole)
             if is_moved:
                 self._connect(near, names, made)
+            if before is not None and (stale := links.forget(before, wanted, names)):
+                # Errors are ignored: WireGuard has no such entries, and the interfaces may be gone.
+                with contextlib.suppress(Unavailable):
+                    run("bridge", "-force", "-batch", "-", text=stale)
             if pins := links.pin_neighbours(names, macs, None if is_moved else self._macs):
                 run("ip", "-batch", "-", text=pins)
             self._macs = macs
@@ -216,7 +220,10 @@ class LinuxNetwork:
                 self._has_tunnel = False
 
     def _connect(self, wanted: NodeNetwork, names: Names, made: Made) -> None:
-        if links.remote(wanted) and wanted.transport is Transport.WIREGUARD:
+        # Also if no peer has a key: the tunnel must forget the peers that were removed.
+        if wanted.transport is Transport.WIREGUARD and (
+            links.remote(wanted) or names.tunnel in _seen(names).links
+        ):
             written = {} if self._is_new else made.endpoints
             text = wg.configuration(wanted, self._key(), self._port, written)
             tunnel.configure(names.tunnel, text)
