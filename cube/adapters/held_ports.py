@@ -14,8 +14,9 @@ from cube.model.spec import Protocol
 
 Port = tuple[Protocol, int]
 EVERYWHERE = "0.0.0.0"
+LOOPBACK = "127.0.0.1"
 # Where a host's own resolver listens: with systemd, or dnsmasq.
-RESOLVERS_AT = ("127.0.0.1", "127.0.0.53")
+RESOLVERS_AT = (LOOPBACK, "127.0.0.53")
 
 
 class HeldPorts:
@@ -26,13 +27,17 @@ class HeldPorts:
 
     def __init__(self, address: str = "", names_port: int = NAMES_PORT) -> None:
         self._held: dict[Port, list[socket.socket]] = {}
+        self._at_loopback: frozenset[Port] = frozenset()
         self._names_port = names_port
         is_one = address not in ("", EVERYWHERE) and ":" not in address
         self._at = [*RESOLVERS_AT, *([address] if is_one else [])]
 
-    def hold(self, wanted: frozenset[Port]) -> frozenset[Port]:
+    def hold(
+        self, wanted: frozenset[Port], at_loopback: frozenset[Port] = frozenset()
+    ) -> frozenset[Port]:
         """See cube.services.network_loop.PortHolder."""
-        for port in self._held.keys() - wanted:
+        moved, self._at_loopback = self._at_loopback ^ at_loopback, at_loopback
+        for port in self._held.keys() - (wanted - moved):
             _close(self._held.pop(port))
         return frozenset(port for port in wanted if port not in self._held and not self._take(port))
 
@@ -46,10 +51,16 @@ class HeldPorts:
 
     def _take(self, port: Port) -> bool:
         kind = socket.SOCK_STREAM if port[0] is Protocol.TCP else socket.SOCK_DGRAM
-        if port[1] == self._names_port and port_users.is_used_outside(port[1], port[0], RANGES):
+        if port in self._at_loopback:
+            addresses = [LOOPBACK]
+        elif port[1] != self._names_port:
+            addresses = [EVERYWHERE]
+        elif port_users.is_used_outside(port[1], port[0], RANGES):
             return False  # the rule would take every address, not only those that are held below
+        else:
+            addresses = list(dict.fromkeys(self._at))
         held: list[socket.socket] = []
-        for address in dict.fromkeys(self._at) if port[1] == self._names_port else [EVERYWHERE]:
+        for address in addresses:
             # Without SO_REUSEADDR, or somebody else who has it could bind and listen beside us.
             held.append(socket.socket(socket.AF_INET, kind))
             try:

@@ -34,8 +34,13 @@ _log = logging.getLogger(__name__)
 class PortHolder(Protocol):
     """Ports of this host that rules lead away from whoever listens there."""
 
-    def hold(self, wanted: frozenset[Port]) -> frozenset[Port]:
-        """Nobody else can have these, and all others are free again. Returns those that somebody has."""
+    def hold(
+        self, wanted: frozenset[Port], at_loopback: frozenset[Port] = frozenset()
+    ) -> frozenset[Port]:
+        """Reserve these ports, release all others, and return those that another program has.
+
+        The ports of `wanted` that are also in `at_loopback` are reserved at 127.0.0.1 only.
+        """
         ...
 
     async def user_of(self, host: str, port: int, protocol: PortProtocol) -> str:
@@ -170,8 +175,9 @@ class NetworkLoop:
         """Where sshd has port 22, a rule for it would lock people out: it is left out."""
         ports = {(one.protocol, one.port) for one in wanted.published}
         ports |= {(one.protocol, one.port) for one in wanted.host_ports}
+        loopback = frozenset((one.protocol, one.port) for one in wanted.loopback_ports) - ports
         ports -= set(wanted.process_ports)  # a task of ours listens there itself
-        taken = self._holder.hold(frozenset(ports))
+        taken = self._holder.hold(loopback | ports, loopback)
         if taken != self.ports_taken.keys():
             for protocol, port in sorted(taken - self.ports_taken.keys()):
                 _log.warning("port_taken protocol=%s port=%d: not published here", protocol, port)
@@ -183,6 +189,9 @@ class NetworkLoop:
             wanted,
             published=tuple(p for p in wanted.published if (p.protocol, p.port) not in taken),
             host_ports=tuple(p for p in wanted.host_ports if (p.protocol, p.port) not in taken),
+            loopback_ports=tuple(
+                p for p in wanted.loopback_ports if (p.protocol, p.port) not in taken
+            ),
         )
 
     async def _program_at(self, port: Port) -> str:

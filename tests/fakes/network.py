@@ -107,7 +107,11 @@ class FakePorts:
     async def user_of(self, host: str, port: int, protocol: Protocol) -> str:
         return self.taken.get(port, "")
 
-    def hold(self, wanted: frozenset[tuple[Protocol, int]]) -> frozenset[tuple[Protocol, int]]:
+    def hold(
+        self,
+        wanted: frozenset[tuple[Protocol, int]],
+        at_loopback: frozenset[tuple[Protocol, int]] = frozenset(),
+    ) -> frozenset[tuple[Protocol, int]]:
         refused = frozenset(one for one in wanted if one[1] in self.taken)
         self.held = wanted - refused
         return refused

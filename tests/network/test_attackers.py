@@ -16,7 +16,7 @@ from cube.model.spec import Protocol
 from cube.network.values import Endpoint, HostPort
 from tests.faults.networks import inside
 from tests.network.conftest import why_not
-from tests.network.lab import PORT, RANGE, SILENCE_S, TUNNEL_PORT, Lab, until
+from tests.network.lab import ANSWER_S, PORT, RANGE, SILENCE_S, TUNNEL_PORT, Lab, until
 
 pytestmark = pytest.mark.root
 
@@ -25,6 +25,8 @@ GATE1, GATE2 = gateway(RANGE, 1), gateway(RANGE, 2)
 CLIENT = "10.99.0.250"
 TASK_TARGETS = (DB1, DB2, service_address(RANGE, 1), service_address(RANGE, 2))
 PROCESS_PORT = 6000
+IP_PKTINFO = 8  # the socket module names it from Python 3.12
+RAW = (socket.AF_INET, socket.SOCK_RAW, socket.IPPROTO_RAW)
 
 
 @pytest.fixture(scope="module", params=list(Transport))
@@ -98,6 +100,19 @@ def frame(source_mac: str, target_mac: str, payload: bytes, kind: int = 0x0800) 
     return addresses + struct.pack("!H", kind) + payload
 
 
+def vxlan(sender: int, receiver: int, packet: bytes) -> bytes:
+    """Return a VXLAN frame between the nodes with these numbers (RFC 7348)."""
+    return struct.pack("!II", 0x08 << 24, receiver << 8) + frame(mac(sender), mac(receiver), packet)
+
+
+def fragments(packet: bytes) -> tuple[bytes, bytes]:
+    """Split a packet near its end. A raw socket fills in each fragment's length and checksum."""
+    blocks = (len(packet) - 21) // 8
+    first, last = (packet[:4] + struct.pack("!HH", 77, at) for at in (0x2000, blocks))
+    cut = 20 + blocks * 8
+    return first + packet[8:cut], last + packet[8:20] + packet[cut:]
+
+
 def mac_of(lab: Lab, where: int | str, interface: str = "eth0") -> str:
     return lab.run(where, "ip", "-brief", "link", "show", interface).split()[2]
 
@@ -144,8 +159,7 @@ def test_outsider_cannot_use_a_tasks_address_at_a_published_port(lab: Lab) -> No
 
 @pytest.mark.parametrize("source", ["1t4", "bridge", 1])
 def test_forged_tunnel_packets_are_dropped(lab: Lab, source: int | str) -> None:
-    """The inner packet is a valid VXLAN frame (RFC 7348) from node 1 to node 2."""
-    forged = struct.pack("!II", 0x08 << 24, 2 << 8) + frame(mac(1), mac(2), datagram(WEB, DB2))
+    forged = vxlan(1, 2, datagram(WEB, DB2))
     with nothing_arrives(lab), open_socket(lab, source) as udp:
         for target in ((GATE2, INBOUND_PORT), (lab.address(2), TUNNEL_PORT)):
             with contextlib.suppress(PermissionError):  # a local sender is told of the drop
@@ -154,12 +168,95 @@ def test_forged_tunnel_packets_are_dropped(lab: Lab, source: int | str) -> None:
 
 def test_bridge_container_cannot_pose_as_another_node(lab: Lab) -> None:
     """Its own host receives the packet, so NAT does not replace the forged source."""
-    forged = struct.pack("!II", 0x08 << 24, 1 << 8) + frame(mac(2), mac(1), datagram(GATE2, DB1))
+    forged = vxlan(2, 1, datagram(GATE2, DB1))
     lab.run(1, "sysctl", "-qw", "net.ipv4.conf.docker0.rp_filter=2")  # systemd's default
-    kind = (socket.AF_INET, socket.SOCK_RAW, socket.IPPROTO_RAW)
-    with nothing_arrives(lab), open_socket(lab, "bridge", *kind) as raw:
+    with nothing_arrives(lab), open_socket(lab, "bridge", *RAW) as raw:
         for target in (lab.address(1), "172.17.0.1"):
             raw.sendto(datagram(lab.address(2), target, TUNNEL_PORT, forged), (target, 0))
+
+
+@pytest.mark.parametrize(
+    ("source", "port"),
+    [("clients", INBOUND_PORT), ("1t4", INBOUND_PORT), ("bridge", TUNNEL_PORT)],
+)
+def test_forged_fragment_is_not_completed_by_a_nodes_fragment(
+    lab: Lab, source: str, port: int
+) -> None:
+    """A reassembled packet seems to come from the interface of the fragment that arrived last."""
+    ends = (GATE2, GATE1) if port == INBOUND_PORT else (lab.address(2), lab.address(1))
+    forged = vxlan(2, 1, datagram(DB2, DB1)) + bytes(16)
+    harmless = datagram(*ends, 9, bytes(len(forged)))
+    with nothing_arrives(lab), open_socket(lab, source, *RAW) as raw:
+        raw.sendto(fragments(datagram(*ends, port, forged))[0], (ends[1], 0))
+        lab.ask(source, lab.address(1), 9)  # refused, and by then the fragment has arrived
+        with open_socket(lab, 2, *RAW) as node:
+            for part in fragments(harmless):
+                node.sendto(part, (ends[1], 0))
+
+
+def test_fragmented_datagram_reaches_a_task(lab: Lab) -> None:
+    for source, target in (("1t2", (DB2, PORT)), ("clients", (lab.address(1), 8080))):
+        with open_socket(lab, source) as udp:
+            udp.settimeout(ANSWER_S)
+            udp.sendto(bytes(4000), target)
+            assert udp.recv(100).startswith(b"2t2 ")
+
+
+def test_process_cannot_send_tunnel_packets_as_replies(lab: Lab) -> None:
+    """Replies to a client that came by another node have a mark, and the client chooses their port."""
+    lab.cluster.published[Protocol.UDP, 8082] = (Endpoint(GATE2, PROCESS_PORT),)
+    lab.apply()
+    with open_socket(lab, 2) as process, open_socket(lab, "2t2") as client:
+        process.bind(("", PROCESS_PORT))
+        process.settimeout(ANSWER_S)
+        client.bind(("", INBOUND_PORT))
+        client.sendto(b"?", (lab.address(1), 8082))
+        assert process.recvfrom(1)[1] == (GATE1, INBOUND_PORT)
+        lab.run(1, "conntrack", "-D", "-p", "udp", "--dport", "8082")  # as after 30 s
+        process.setsockopt(socket.SOL_SOCKET, socket.SO_BINDTODEVICE, lab.names(2).tunnel.encode())
+        packet_info = struct.pack("I4s4x", 0, socket.inet_aton(lab.address(2)))
+        source = [(socket.SOL_IP, IP_PKTINFO, packet_info)]
+        with nothing_arrives(lab), contextlib.suppress(PermissionError):
+            process.sendmsg([vxlan(2, 1, datagram(DB2, DB1))], source, 0, (GATE1, INBOUND_PORT))
+
+
+def test_tunnel_packet_to_a_broadcast_address_is_dropped(lab: Lab) -> None:
+    """The rules open a process task's port before the node finds that the tunnel has it."""
+    before = lab.cluster.processes[2]
+    lab.cluster.processes[2] = (*before, (Protocol.UDP, INBOUND_PORT))
+    try:
+        lab.apply(2)
+        with nothing_arrives(lab), open_socket(lab, 1) as udp:
+            udp.sendto(vxlan(1, 2, datagram(WEB, DB2)), (task_address(RANGE, 2, 255), INBOUND_PORT))
+    finally:
+        lab.cluster.processes[2] = before
+        lab.apply(2)
+
+
+def test_local_account_cannot_ask_the_resolver_from_loopback_addresses(lab: Lab) -> None:
+    """The resolver's limits are per address, and every account can use all of 127.0.0.0/8."""
+    with lab.listening(1, "resolver", GATE1, 53), open_socket(lab, 1) as udp:
+        udp.bind(("127.0.0.9", 0))
+        with nothing_arrives(lab):
+            udp.sendto(b"?", (GATE1, 53))
+        assert lab.ask_udp(1, GATE1, 53) == f"resolver saw {GATE1}"
+
+
+def test_task_reaches_no_ipv6_port_after_the_host_enables_ipv6(lab: Lab) -> None:
+    """Writing `net.ipv6.conf.all.disable_ipv6`, as `sysctl --system` may, resets every interface."""
+    gate = lab.names(1).gateway
+    lab.run(1, "sysctl", "-qw", f"net.ipv6.conf.{gate}.disable_ipv6=0")
+    lab.run(1, "ip6tables", "-P", "INPUT", "ACCEPT")
+    kind = (socket.AF_INET6, socket.SOCK_DGRAM)
+    with open_socket(lab, 1, *kind) as daemon:
+        daemon.bind(("::", 999))
+        daemon.settimeout(ANSWER_S)
+        for source in ("1t4", "bridge"):
+            lab.run(source, "ip", "address", "add", "fe80::9/64", "dev", "eth0", "nodad")
+            with open_socket(lab, source, *kind) as udp:
+                udp.setsockopt(socket.SOL_SOCKET, socket.SO_BINDTODEVICE, b"eth0")
+                udp.sendto(source.encode(), ("ff02::1", 999))
+        assert daemon.recv(100) == b"bridge"
 
 
 def test_packet_mark_set_by_a_task_has_no_effect(lab: Lab) -> None:
@@ -183,6 +280,7 @@ def test_task_cannot_take_its_neighbours_address(lab: Lab) -> None:
         raw.send(frame(own, "ff:ff:ff:ff:ff:ff", arp, 0x0806))
         for address in (DB1, DB2):
             raw.send(frame(own, gate, datagram(WEB, address)))
+            raw.send(frame(own, gate, b"\0\0\x08\0" + datagram(WEB, address), 0x8100))  # VLAN 0
     assert lab.ask_udp("2t2", WEB, timeout_s=SILENCE_S) == f"1t2 saw {DB2}"
 
 

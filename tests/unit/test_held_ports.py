@@ -29,6 +29,21 @@ def test_nobody_else_gets_a_held_port_until_it_is_free_again(protocol: Protocol)
         other.bind((HERE, port))
 
 
+def test_loopback_port_is_held_at_its_own_address_only() -> None:
+    [port] = free_ports(1)
+    wanted = frozenset({(Protocol.TCP, port)})
+    held = HeldPorts()
+    with socket.socket() as neighbour, socket.socket() as rival:
+        neighbour.bind(("127.0.0.53", port))
+        assert held.hold(wanted, at_loopback=wanted) == frozenset()
+        assert held.port_free(HERE, port, Protocol.TCP)
+        with pytest.raises(OSError, match="in use"):
+            rival.bind((HERE, port))
+        assert held.hold(wanted) == wanted  # the same number, now for all addresses
+        rival.bind((HERE, port))
+        assert held.hold(wanted, at_loopback=wanted) == wanted
+
+
 def test_a_port_with_a_listener_is_left_to_it() -> None:
     with socket.socket() as sshd:
         sshd.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)

@@ -6,7 +6,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass
 
 from cube.adapters.linux_network.links import INBOUND_PORT, NOWHERE, remote
-from cube.adapters.linux_network.names import ACCEPTED, MARKS, NODE_MASK, Names
+from cube.adapters.linux_network.names import ACCEPTED, NODE_MASK, Names
 from cube.adapters.linux_network.questions import NAMES_PORT, elsewhere
 from cube.adapters.linux_network.sets import Filled, filled, ipv4
 from cube.model.network import (
@@ -18,6 +18,10 @@ from cube.model.network import (
     tasks_network,
 )
 from cube.network.values import SLOTS_FEW, SLOTS_MANY, NodeNetwork
+
+# The kernel reassembles fragments at priority -400, and the result seems to come from the interface of the
+# last fragment. Checks of a packet's origin must see each fragment.
+BEFORE_REASSEMBLY = -450
 
 
 @dataclass(frozen=True)
@@ -89,13 +93,15 @@ def _entry(wanted: NodeNetwork, names: Names, ours: str) -> str:
 
     They run before NAT, so traffic to published ports and replies from the internet are not yet addressed
     to the cluster's range. Marks are cleared because macvlan keeps those that a container has set.
+    IPv6 is off on these interfaces, but a write to the host's `all.disable_ipv6` turns it on again.
     """
     own = f"{names.gateway}, {names.tunnel}, {names.inbound}"
     return f"""
-  chain entry {{ type filter hook prerouting priority raw - 5;
+  chain entry {{ type filter hook prerouting priority {BEFORE_REASSEMBLY};
     iifname != {{ lo, {ours} }} ip daddr {wanted.range} drop
     iifname != {{ lo, {ours} }} ip saddr {wanted.range} drop
     iifname {{ {own} }} meta mark set 0
+    iifname {{ {own} }} meta nfproto ipv6 drop
     iifname {{ {own} }} ip daddr 127.0.0.0/8 drop
     iifname {names.tunnel} ip saddr != {tasks_network(wanted.range)} drop
     iifname {names.gateway} ip saddr != @unbound ether saddr . ip saddr != @bound drop
@@ -108,6 +114,7 @@ def _forged_tunnels(wanted: NodeNetwork, names: Names, port: int) -> str:
 
     VXLAN is trusted by source address, which containers (through NAT) and local accounts share with the
     kernel. An outer packet inherits the mark of its inner packet, and an account cannot set marks.
+    Only that exact mark counts, because a process's replies to outside clients have our other marks.
     A container on an engine's bridge can also forge a node's address towards its own host, so such a
     packet must arrive on the interface that leads to that node.
     """
@@ -122,14 +129,14 @@ def _forged_tunnels(wanted: NodeNetwork, names: Names, port: int) -> str:
   chain tunnel_ports {{
     {drops}
   }}
-  chain from_tunnel {{ type filter hook prerouting priority raw - 5;
+  chain from_tunnel {{ type filter hook prerouting priority {BEFORE_REASSEMBLY};
     {wrong_interface}
   }}
   chain forwarded_to_tunnel {{ type filter hook forward priority filter - 10;
     jump tunnel_ports
   }}
   chain sent_to_tunnel {{ type filter hook output priority filter - 10;
-    meta mark & {MARKS:#x} != {MARKS:#x} jump tunnel_ports
+    meta mark != {ACCEPTED:#x} jump tunnel_ports
   }}
   chain into_tunnel {{ type filter hook postrouting priority srcnat + 10;
     oifname {{ {names.tunnel}, {names.inbound} }} meta mark set {ACCEPTED:#x}
@@ -224,7 +231,8 @@ def _input(wanted: NodeNetwork, names: Names, port: int, ours: str, tunnels: str
 
     What was meant for a published port and came this far while the table was replaced is dropped: clients
     send it again, and would take a refusal for the truth. Services' addresses have the same in _forward.
-    Questions for names are let in before: their port may be published, too.
+    Questions for names are let in before: their port may be published, too. The resolver's limits
+    are per address, so local accounts may not ask it from the many addresses of loopback.
     """
     gate = gateway(wanted.range, wanted.number)
     accept = f"meta mark set {ACCEPTED:#x} accept"
@@ -236,9 +244,11 @@ def _input(wanted: NodeNetwork, names: Names, port: int, ours: str, tunnels: str
   chain input {{ type filter hook input priority filter - 5;
     udp dport {INBOUND_PORT} iifname != {{ {tunnels} }} drop
     udp dport {INBOUND_PORT} ip saddr != @gateways drop
+    udp dport {INBOUND_PORT} ip daddr != @gateways drop
     {strangers}
     udp dport {port} {accept}
     ip daddr {gate} iifname != {{ lo, {ours} }} drop
+    ip saddr 127.0.0.0/8 ct original ip daddr {gate} meta l4proto {{ tcp, udp }} th dport {NAMES_PORT} drop
     iifname != {names.inbound} ip daddr {gate} meta l4proto {{ tcp, udp }} th dport {NAMES_PORT} {accept}
     fib daddr type local meta l4proto . th dport @open drop
     fib daddr type local meta l4proto . th dport @closed goto refuse

@@ -13,7 +13,7 @@ from cube.model.restarts import AnnounceRestart
 from cube.model.spec import DriverName, PortSpec, Protocol
 from cube.services.network_loop import STANDS_S
 from tests.builders import group, job
-from tests.fakes.mesh_cluster import ON
+from tests.fakes.mesh_cluster import ON, container
 from tests.fakes.network import World, networked, switched
 from tests.virtual_time import run_virtual
 
@@ -212,5 +212,20 @@ def test_a_task_waits_for_its_network_and_not_for_ever() -> None:
                 await world.loop.stands_for("10.212.1.99")
         assert (caught.value.code, caught.value.transient) == ("network_not_ready", True)
         waiting.cancel()
+
+    run_virtual(main())
+
+
+def test_loopback_port_of_another_program_is_left_out_and_a_free_one_is_held() -> None:
+    async def main() -> None:
+        machine = networked("a")
+        ports = {f"p{n}": PortSpec(n, n, address="127.0.0.1") for n in (5432, 6379)}
+        machine.submit(job("front", {"web": container(ports=ports)}))
+        machine.run("front", "web", "a", state="scheduled")
+        world = World(machine)
+        world.ports.taken = {6379: "redis-server (pid 812)"}
+        await standing(world)
+        assert [one.port for one in world.host.applied[-1].loopback_ports] == [5432]
+        assert world.ports.held == {(Protocol.TCP, 5432)}
 
     run_virtual(main())
