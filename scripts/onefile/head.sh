@@ -10,12 +10,18 @@ fail() {
   exit 1
 }
 
+# Set `real` to the directory $1 without links. Only that path is checked and used: a link may be swapped.
+resolve() {
+  real=$(cd -P "$1" 2>/dev/null && pwd -P)
+}
+
 # Only root and this user can change what is in the directory $1, or put another one in its place.
+# A link in the path fails, because its mode is writable by all.
 is_safe() {
-  way=$(cd -P "$1" 2>/dev/null && pwd -P) || return 1
+  way=$1
   set -- /
   while [ -n "$way" ]; do set -- "$@" "$way"; way=${way%/*}; done
-  ls -ldn "$@" | {
+  ls -ldn "$@" 2>/dev/null | {
     me=$(id -u) seen=0
     while read -r mode _ owner _; do
       case $owner in 0 | "$me") ;; *) exit 1 ;; esac
@@ -52,7 +58,7 @@ run() {
 # unpack BASE: `why` is set if that fails
 unpack() {
   new=$1/.new-$name.$$
-  why=$({ mkdir -p "$1" && mkdir "$new"; } 2>&1) || return
+  why=$(mkdir "$new" 2>&1) || return
   trap 'rm -rf "$new"' EXIT
   trap 'exit 129' HUP
   trap 'exit 130' INT
@@ -71,7 +77,8 @@ first=${CUBE_PROGRAMS:-/opt/cube} second=
 case $first in /*) ;; *) first=$PWD/$first ;; esac
 [ -n "${CUBE_PROGRAMS-}" ] || [ -z "$home" ] || second=$home/cube
 for base in "$first" "$second"; do
-  [ -n "$base" ] && [ -x "$base/$name/bin/cube-python" ] && is_safe "$base/$name" && run "$base" "$@"
+  [ -n "$base" ] && resolve "$base" && [ -x "$real/$name/bin/cube-python" ] &&
+    is_safe "$real/$name" && run "$real" "$@"
 done
 
 has=$(wc -c <"$0")
@@ -81,9 +88,9 @@ umask 022
 reasons=
 for base in "$first" "$second"; do
   [ -n "$base" ] || continue
-  if unpack "$base"; then
+  if why=$({ mkdir -p "$base" && cd "$base"; } 2>&1) && resolve "$base" && unpack "$real"; then
     umask "$mask"
-    run "$base" "$@"
+    run "$real" "$@"
   fi
   case $why in
     *"Wrote only"*) why="No space left on device" ;; # as GNU tar says it first

@@ -49,6 +49,10 @@ def test_tasks_outlive_whatever_befalls_the_agent_of_a_service() -> None:
             told = host.cube("agent", "install", "--user", user, code=1)
             assert f"an account other than root can change {CUBE}" in told
         host.run("chown", "root", CUBE)
+        host.run("sh", "-c", "mkdir -p /srv/ann/cube && chown nobody /srv/ann")
+        for user, path in (("root", "/srv/ann"), ("cube", "/srv/ann"), ("cube", "/srv/ann/cube")):
+            told = host.cube("agent", "install", "--user", user, "--data-dir", path, code=1)
+            assert "an account other than root can change /srv/ann" in told
         assert host.run("ls", "/etc/cube", code=2).stdout == "", "nothing was written"
         host.run("mkdir", "/etc/cube")
         config = '[drivers.docker]\nenabled = "false"\n[drivers.process]\nenabled = "true"\n'

@@ -123,6 +123,30 @@ def test_a_copy_that_others_can_write_is_not_run(host: Host) -> None:
     assert host.run("ps") == (host.output("ps"), "")
 
 
+def test_link_that_is_swapped_after_the_check_is_not_followed(host: Host, tmp_path: Path) -> None:
+    link, hostile = tmp_path / "link", tmp_path / "hostile"
+    (hostile / host.name / "bin").mkdir(parents=True)
+    (hostile / host.name / "bin/cube-python").symlink_to("/bin/echo")
+    # The check calls `id` after it has resolved the path.
+    (swap := tmp_path / "swap/id").parent.mkdir()
+    swap.write_text(f"#!/bin/sh\n/bin/ln -sfn {hostile} {link}\necho {os.geteuid()}\n")
+    swap.chmod(0o755)
+    host.programs.mkdir()
+    for _ in ("unpacks", "runs the copy"):
+        link.unlink(missing_ok=True)
+        link.symlink_to(host.programs)
+        told = host.run("ps", before=f"PATH={swap.parent}:$PATH", CUBE_PROGRAMS=str(link))
+        assert told == (host.output("ps"), "")
+
+
+def test_copy_that_is_a_link_is_not_run(host: Host, tmp_path: Path) -> None:
+    host.run("ps")
+    host.programs.chmod(0o1777)  # any account can make the link, and swap it
+    (host.programs / host.name).rename(tmp_path / "moved")
+    (host.programs / host.name).symlink_to(tmp_path / "moved")
+    assert host.run("ps")[0] == ""
+
+
 def test_a_host_without_glibc_is_told_so(tmp_path: Path) -> None:
     for number, shell in enumerate((["/bin/sh"], ["busybox", "sh"], ["bash", "--posix"])):
         (place := tmp_path / str(number)).mkdir()

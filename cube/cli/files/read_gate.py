@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import errno
 import os
 import shlex
 from pathlib import Path
@@ -42,7 +43,15 @@ def project_environment() -> dict[str, str]:
 
 
 def real_path(path: Path | str) -> Path:
-    """Resolve links. Unlike Path.resolve(), do not raise on a loop."""
+    """Resolve the links of a path that may not exist. Raise CommandError if it grows too long."""
+    try:
+        return Path(os.path.realpath(path, strict=True))
+    except OSError as error:
+        # Beyond PATH_MAX, realpath() takes links for plain files, but the kernel follows them.
+        if error.errno == errno.ENAMETOOLONG:
+            raise CommandError(
+                USAGE, f"refusing to use {str(path)!r}: its real path is too long"
+            ) from None
     return Path(os.path.realpath(path))
 
 

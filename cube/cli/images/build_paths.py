@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import itertools
 import os
+import re
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -11,16 +12,48 @@ from cube.cli.exits import USAGE, CommandError
 from cube.cli.files.read_gate import ReadGate, real_path
 from cube.model.compose.preparation import Build
 
+_SSH_URL = re.compile(r"ssh://|[\w.-]+@[\w.-]+:", re.IGNORECASE)
+_OCI_LAYOUT = "oci-layout://"
+
 
 def check_build(build: Build, directory: Path) -> None:
     """Raise CommandError if the build would use a path that the project may not read."""
     gate = ReadGate(directory)
-    for check, paths in ((gate.check, _paths(build)), (gate.check_output, _outputs(build))):
-        for path in paths:
-            check(directory / path)
-            # Docker removes `..` from some paths before it follows their links.
-            for base in (directory, real_path(directory)):
-                check(Path(os.path.normpath(base / path)))
+    for path in _readings(directory, _paths(build)):
+        gate.check(path)
+    for check, stores in ((gate.check, _stores(build)), (gate.check_output, _outputs(build))):
+        for path in dict.fromkeys(map(real_path, _readings(directory, stores))):
+            check(path)
+            _check_links(path)
+
+
+def _readings(directory: Path, paths: Iterator[str]) -> Iterator[Path]:
+    """Yield each path as written, and without `..`, which Docker sometimes removes first."""
+    for path in paths:
+        yield directory / path
+        for base in (directory, real_path(directory)):
+            yield Path(os.path.normpath(base / path))
+
+
+def _check_links(store: Path) -> None:
+    """Refuse links out of a cache or image directory. Docker follows them, unlike in a context."""
+    for parent, directories, files in os.walk(store):
+        for name in (*directories, *files):
+            path = os.path.join(parent, name)
+            if not real_path(path).is_relative_to(store):
+                why = "a link in a cache or an image layout must stay in that directory"
+                raise CommandError(USAGE, f"cannot build with {path!r}", why)
+
+
+def _stores(build: Build) -> Iterator[str]:
+    """Yield the cache and image directories that the build reads."""
+    for flag, value in itertools.pairwise(build.flags):
+        if flag == "--cache-from":
+            yield from _field_paths(flag, value)
+        elif flag == "--build-context" and (url := value.partition("=")[2]).startswith(_OCI_LAYOUT):
+            path = url.removeprefix(_OCI_LAYOUT)
+            tagged = path.partition("@")[0]
+            yield from filter(None, (path, tagged, tagged.rpartition(":")[0]))
 
 
 def _outputs(build: Build) -> Iterator[str]:
@@ -32,21 +65,21 @@ def _outputs(build: Build) -> Iterator[str]:
 def _paths(build: Build) -> Iterator[str]:
     """Yield every word that may be a path, URLs too: Docker prefers a directory of that name."""
     yield build.context
+    if _SSH_URL.match(build.context):  # buildx then offers the SSH agent to the Dockerfile too
+        yield os.environ.get("SSH_AUTH_SOCK", "")
     for name in ("Dockerfile", "dockerfile", ".dockerignore", "Dockerfile.dockerignore"):
         yield os.path.join(build.context, name)
     for flag, value in itertools.pairwise(build.flags):
         if flag == "--file":
-            yield from (value, f"{value}.dockerignore")
+            # The project can choose BuildKit's frontend, which may read the whole directory.
+            yield from (value, f"{value}.dockerignore", os.path.dirname(value))
         elif flag == "--build-context":
             path = value.partition("=")[2]
-            if path.startswith("oci-layout://"):
-                path = path.removeprefix("oci-layout://")
-                yield from (path.partition("@")[0], path.partition("@")[0].rpartition(":")[0])
             yield from (path, os.path.join(path, ".dockerignore"))
         elif flag == "--ssh":
             paths = value.partition("=")[2].split(",")
             yield from (path or os.environ.get("SSH_AUTH_SOCK", "") for path in paths)
-        elif flag in ("--secret", "--cache-from"):
+        elif flag == "--secret":
             yield from _field_paths(flag, value)
 
 
@@ -59,4 +92,6 @@ def _field_paths(flag: str, value: str) -> Iterator[str]:
     for field in fields:
         key, _, path = field.partition("=")
         if key.strip().lower() in ("src", "source", "dest"):
+            if not path:  # BuildKit would read the file that a secret's id names
+                raise CommandError(USAGE, f"cannot build with {flag} {value!r}", "the path is empty")
             yield path

@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import contextlib
 import os
+import pwd
 import shlex
 import stat
 import sys
@@ -11,6 +13,7 @@ from pathlib import Path
 
 import cube
 from cube.cli.exits import FAILED, CommandError
+from cube.model.places import LOCK_FILE
 
 
 def check_root_only(program: str, config: Path, *, is_one_file: bool) -> None:
@@ -31,6 +34,43 @@ def check_root_only(program: str, config: Path, *, is_one_file: bool) -> None:
             hint = f"sudo install -m 755 {shlex.quote(program)} /usr/local/bin/cube, and run that"
         why = f"an account other than root can change {weak}, and could become root that way"
         raise CommandError(FAILED, f"refusing to use {path} for a service of root", why, hint)
+
+
+def check_data_directory(data_dir: Path, user: str, config: Path) -> None:
+    """Raise CommandError unless the service of `user` (empty: root) can have the directory to itself.
+
+    Root writes there, or gives everything in it to `user` at each start.
+    """
+    directory = Path("/", data_dir)  # a service starts in /
+    what = f"refusing to use {directory} as the data directory"
+    elsewhere = "--data-dir /var/lib/cube"
+    # Each parent by itself, so that sticky ones fail too: another account could create the entry first.
+    parents = (replaceable_part(parent, set()) for parent in reversed(directory.parents))
+    if weak := next(filter(None, parents), None):
+        why = f"an account other than root can change {weak}, and could become root that way"
+        raise CommandError(FAILED, what, why, elsewhere)
+    if not _is_private_to(directory, user) and (weak := replaceable_part(directory, set())):
+        why = f"an account other than root can change {weak}, and could take over the agent that way"
+        path = shlex.quote(str(weak))
+        hint = f"chown -R root: {path} && chmod go-w {path}    if you trust its contents"
+        raise CommandError(FAILED, what, why, hint)
+    if user and (config.is_relative_to(directory) or _has_other_files(directory)):
+        why = f"it is not only the agent's, and user {user} would become the owner of all its files"
+        raise CommandError(FAILED, what, why, elsewhere)
+
+
+def _is_private_to(directory: Path, user: str) -> bool:
+    with contextlib.suppress(KeyError, OSError):
+        about = directory.lstat()
+        is_shared = about.st_mode & (stat.S_IWGRP | stat.S_IWOTH)
+        return about.st_uid == pwd.getpwnam(user).pw_uid and not is_shared
+    return False
+
+
+def _has_other_files(directory: Path) -> bool:
+    """Return whether the directory has files although no agent has used it."""
+    names = set(os.listdir(directory)) - {"lost+found"} if directory.is_dir() else set()
+    return bool(names) and LOCK_FILE not in names
 
 
 def replaceable_part(path: Path, checked: set[Path]) -> Path | None:

@@ -35,7 +35,7 @@ from cube.cli.install.host import (
 )  # fmt: skip
 from cube.cli.install.host_config import changed, template, values_of
 from cube.cli.install.join_token import TOKEN_FILE, token_to_join
-from cube.cli.install.ownership import check_root_only
+from cube.cli.install.ownership import check_data_directory, check_root_only
 from cube.cli.install.systemd import NAME, UNIT
 from cube.cli.install.unit_file import CONFIG, MARK, UnitSettings, unit
 from cube.cli.output import note, out
@@ -70,7 +70,9 @@ def install(
     before = systemd.look()
     text = _read(CONFIG)
     text = changed(text or template(), values_of(flags, text), CONFIG)
-    config = place(read_config(text))
+    config = read_config(text)
+    check_data_directory(Path(config.node.data_dir), user, Path(CONFIG))
+    config = place(config)
     if not before.is_active:
         check_nobody_runs(Path(config.node.data_dir))
     if user:

@@ -94,7 +94,8 @@ def _account(settings: UnitSettings) -> str:
     return f"""\
 User={settings.user}
 {groups}# By root: a new release unpacks itself for all users, and what root has left here is the agent's.
-ExecStartPre=+{_quoted(settings.program)} version
+# HOME is the user's, and Python would run code from there.
+ExecStartPre=+/usr/bin/env -u HOME {_quoted(settings.program)} version
 ExecStartPre=+/bin/mkdir -p -m 711 {data_dir}
 ExecStartPre=+/bin/chown -R {settings.user}: {data_dir}
 """

@@ -18,6 +18,7 @@ from cube.adapters.trust.authority import fingerprint as fingerprint_of
 from cube.cli.exits import CommandError
 from cube.cli.install import host, join_token
 from cube.cli.install.host_config import changed, template, values_of
+from cube.cli.install.ownership import check_data_directory
 from cube.cli.install.unit_file import UnitSettings, unit
 from cube.config import build
 from cube.model.ids import ClusterId
@@ -87,10 +88,28 @@ def test_only_containers_are_confined() -> None:
 def test_root_does_for_another_user_what_that_one_cannot() -> None:
     other = unit(UnitSettings(program="/x", user="cube", groups=("docker",), data_dir="/srv/a b"))
     assert "User=cube\nSupplementaryGroups=docker\n" in other
-    assert "\nExecStartPre=+/x version\n" in other  # unpacks a new release
+    # This unpacks a new release. With the user's HOME, root would run the user's Python files.
+    assert "\nExecStartPre=+/usr/bin/env -u HOME /x version\n" in other
     assert (
         '\nExecStartPre=+/bin/chown -R cube: "/srv/a b"\n' in other
     )  # `sudo cube cluster recover`
+
+
+@pytest.mark.parametrize(
+    ("directory", "user", "why"),
+    [
+        ("/tmp/not-there/cube", "", "can change /tmp"),
+        ("tmp/not-there", "nobody", "can change /tmp"),
+        ("/tmp", "", "can change /tmp"),
+        ("/usr", "nobody", "owner of all its files"),
+        ("/etc/cube", "nobody", "owner of all its files"),
+    ],
+)
+def test_data_directory_that_is_shared_is_refused(directory: str, user: str, why: str) -> None:
+    check_data_directory(Path("/not-there/cube"), user, Path(FILE))
+    with pytest.raises(CommandError) as refused:
+        check_data_directory(Path(directory), user, Path(FILE))
+    assert why in refused.value.why
 
 
 def made_node(directory: Path) -> str:

@@ -66,6 +66,31 @@ def test_project_file_that_links_outside_is_refused(project: Path, name: str) ->
         read_job(files)
 
 
+@pytest.mark.parametrize(
+    "service",
+    ["env_file: hidden/token", "volumes: ['./hidden:/a:ro']", "volumes: ['./mount:/a:ro']",
+     "build: hidden"],
+)  # fmt: skip
+def test_link_beyond_longest_path_is_refused(project: Path, service: str) -> None:
+    """os.path.realpath() stops resolving links at PATH_MAX, but the kernel does not."""
+    name, short = "d" * 250, project
+    while len(os.path.realpath(short)) < os.pathconf(project, "PC_PATH_MAX") - len(name) - 1:
+        (short / name).mkdir()
+        (short / "s").symlink_to(name)
+        short /= "s"
+    (short / name).symlink_to(project.parent / ".config/cube")
+    (project / "hidden").symlink_to(short / name)
+    (project / "mount").mkdir()
+    (project / name).rename(project / "mount" / name)
+    (project / "s").unlink()
+    (project / "s").symlink_to(f"mount/{name}")
+    (project / "mount/a").symlink_to(short / name / "token")
+    assert (project / "hidden/token").read_text() == "A=b\n"
+    with pytest.raises(CommandError, match="too long"):
+        for build in read_job(compose(project, service)).builds:
+            check_build(build, project)
+
+
 def test_fifo_is_refused(project: Path) -> None:
     os.mkfifo(project / "fifo")
     with pytest.raises(CommandError, match="not a regular file"):
@@ -100,13 +125,33 @@ def test_token_variable_is_hidden(project: Path, monkeypatch: pytest.MonkeyPatch
         "cache_to: ['type=local,dest=../new']",
         "secrets: [a]",
         "secrets: [b]",
+        "secrets: [{source: c, target: ../outside}]",  # without a source, the id is the path
+        "dockerfile: ../missing",  # the builder can read the whole directory of the Dockerfile
+        "context: 'git@example.org:a.git'",  # gets the SSH agent without asking
+        "context: 'ssh://example.org/a.git'",
+        "context: 'ann@example.org:a.git'",
+        "cache_to: ['type=local,dest=conf']",  # the links in it are followed
+        "cache_to: ['type=local,dest=.']",
+        "cache_from: ['type=local,src=conf']",
+        "additional_contexts: {a: 'oci-layout://conf:1'}",
     ],
 )
-def test_build_path_outside_of_project_is_refused(project: Path, build: str) -> None:
-    top = "secrets: {a: {file: ../outside}, b: {file: 'x,env=HOME'}}"
+def test_build_path_outside_of_project_is_refused(
+    project: Path, build: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setenv("SSH_AUTH_SOCK", str(project.parent / "outside"))
+    top = "secrets: {a: {file: ../outside}, b: {file: 'x,env=HOME'}, c: {file: ''}}"
     [found] = read_job(compose(project, f"build: {{{build}}}", top)).builds
     with pytest.raises(CommandError, match=r"refusing to (read|write)|cannot build with"):
         check_build(found, project)
+
+
+def test_build_with_own_files_is_accepted(project: Path) -> None:
+    (project / "cache/blobs").mkdir(parents=True)
+    (project / "cache/latest").symlink_to("blobs")
+    build = "build: {dockerfile: conf/Dockerfile, secrets: [a], cache_to: ['type=local,dest=cache']}"
+    [found] = read_job(compose(project, build, "secrets: {a: {file: key}}")).builds
+    check_build(found, project)
 
 
 def test_run_with_build_context_outside_of_project_is_refused(project: Path) -> None:
