@@ -28,9 +28,10 @@ def write_atomically(path: Path, data: bytes, mode: int = 0o600) -> None:
     No other account may be able to write to its directory.
     """
     new = path.with_name(path.name + ".new")
-    fd = os.open(new, os.O_WRONLY | os.O_CREAT | os.O_TRUNC | os.O_CLOEXEC, 0o600)
+    new.unlink(missing_ok=True)  # left by a crash, or a link
+    fd = os.open(new, os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC, 0o600)
     with open(fd, "wb") as file:
-        os.fchmod(fd, mode)  # what a crash left behind may have another mode
+        os.fchmod(fd, mode)
         file.write(data)
         file.flush()
         os.fsync(fd)
@@ -47,7 +48,7 @@ class FileDisk:
         try:
             self._make(directory)
             self._lock = os.open(
-                directory / LOCK_FILE, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600
+                directory / LOCK_FILE, os.O_RDWR | os.O_CREAT | os.O_NOFOLLOW | os.O_CLOEXEC, 0o600
             )
         except OSError as error:
             raise Unavailable(f"cannot use data directory {directory}: {error.strerror}") from error

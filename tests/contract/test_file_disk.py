@@ -201,3 +201,15 @@ def test_a_killed_agent_holds_nothing_and_its_children_neither(place: Path) -> N
         os.kill(child, 9)
         holder.kill()
         holder.communicate()
+
+
+def test_links_in_data_directory_are_not_written_through(tmp_path: Path) -> None:
+    """Root runs commands in the directory of an agent that has another account."""
+    data, victim = tmp_path / "data", tmp_path / "victim"
+    data.mkdir()
+    (data / "a.new").symlink_to(victim)
+    file_disk.write_atomically(data / "a", b"x")
+    (data / "lock").symlink_to(victim)
+    with pytest.raises(Unavailable):
+        FileDisk(data)
+    assert not victim.exists()

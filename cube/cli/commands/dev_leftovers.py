@@ -8,6 +8,7 @@ import fcntl
 import os
 import shutil
 import signal
+import stat
 import tempfile
 import time
 from pathlib import Path
@@ -54,7 +55,8 @@ def _take_abandoned(directory: Path) -> int | None:
     """The lock of a directory that is ours and that nobody holds. One without a lock file was kept
     on purpose."""
     try:
-        if directory.is_symlink() or directory.stat().st_uid != os.getuid():
+        about = directory.lstat()  # once: another account can swap its own entry between two looks
+        if not stat.S_ISDIR(about.st_mode) or about.st_uid != os.getuid():
             return None
         descriptor = os.open(directory / LOCK, os.O_RDWR | os.O_NOFOLLOW | os.O_CLOEXEC)
     except OSError:

@@ -93,5 +93,7 @@ def _field_paths(flag: str, value: str) -> Iterator[str]:
         key, _, path = field.partition("=")
         if key.strip().lower() in ("src", "source", "dest"):
             if not path:  # BuildKit would read the file that a secret's id names
-                raise CommandError(USAGE, f"cannot build with {flag} {value!r}", "the path is empty")
+                raise CommandError(
+                    USAGE, f"cannot build with {flag} {value!r}", "the path is empty"
+                )
             yield path

@@ -50,7 +50,9 @@ def check_data_directory(data_dir: Path, user: str, config: Path) -> None:
         why = f"an account other than root can change {weak}, and could become root that way"
         raise CommandError(FAILED, what, why, elsewhere)
     if not _is_private_to(directory, user) and (weak := replaceable_part(directory, set())):
-        why = f"an account other than root can change {weak}, and could take over the agent that way"
+        why = (
+            f"an account other than root can change {weak}, and could take over the agent that way"
+        )
         path = shlex.quote(str(weak))
         hint = f"chown -R root: {path} && chmod go-w {path}    if you trust its contents"
         raise CommandError(FAILED, what, why, hint)

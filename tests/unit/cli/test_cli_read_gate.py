@@ -87,8 +87,7 @@ def test_link_beyond_longest_path_is_refused(project: Path, service: str) -> Non
     (project / "mount/a").symlink_to(short / name / "token")
     assert (project / "hidden/token").read_text() == "A=b\n"
     with pytest.raises(CommandError, match="too long"):
-        for build in read_job(compose(project, service)).builds:
-            check_build(build, project)
+        check_build(read_job(compose(project, service)).builds[0], project)
 
 
 def test_fifo_is_refused(project: Path) -> None:
@@ -149,7 +148,9 @@ def test_build_path_outside_of_project_is_refused(
 def test_build_with_own_files_is_accepted(project: Path) -> None:
     (project / "cache/blobs").mkdir(parents=True)
     (project / "cache/latest").symlink_to("blobs")
-    build = "build: {dockerfile: conf/Dockerfile, secrets: [a], cache_to: ['type=local,dest=cache']}"
+    build = (
+        "build: {dockerfile: conf/Dockerfile, secrets: [a], cache_to: ['type=local,dest=cache']}"
+    )
     [found] = read_job(compose(project, build, "secrets: {a: {file: key}}")).builds
     check_build(found, project)
 

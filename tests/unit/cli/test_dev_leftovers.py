@@ -64,3 +64,20 @@ def test_two_at_once_take_different_ports() -> None:
     third, again = dev._claim_ports(3)
     with again:
         assert third == first
+
+
+def test_directory_swapped_for_link_is_not_taken_over(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    kept = tmp_path / "kept"
+    (kept / "n1/tasks").mkdir(parents=True)
+    (kept / dev_leftovers.LOCK).touch()
+    entry = tmp_path / f"{dev_leftovers.PREFIX}x"
+    entry.symlink_to(kept)
+    # Another account's directory at the first look, and a link to one of ours afterwards.
+    fields = list(kept.stat())
+    fields[4] += 1  # st_uid
+    monkeypatch.setattr(Path, "lstat", lambda _: os.stat_result(fields))
+    monkeypatch.setattr("tempfile.gettempdir", lambda: str(tmp_path))
+    dev_leftovers.end_all()
+    assert (kept / "n1/tasks").exists()
