@@ -30,8 +30,8 @@ from cube.services.path_probes import PathProbes
 from cube.services.resolver import Resolver
 
 ENGINE_SOCKET = "unix:///var/run/docker.sock"  # where an engine listens that was told nothing
-LOOKS_MORE, LOOK_AGAIN_S = 2, 1.0  # a program that did not answer in time may do so now
-TIMEOUTS_MAX = 5  # of 20 s each, before the node starts without the network
+INSPECTIONS_MAX = 5  # of up to 20 s each, before the node goes on without the network
+INSPECTION_PAUSE_S = 1.0
 
 _log = logging.getLogger(__name__)
 
@@ -93,25 +93,15 @@ class NodeNetworking:
         """`mesh` is true now. Raises Unavailable when there is none and the configuration insists."""
         if self.mesh.has_addresses:
             return  # tasks rely on it: a host that is too busy to tell has not lost it
-        mesh = await self._unless_taken(await self._look())
+        mesh = why_none(self._config, os.environ, self._has_made)
+        if mesh is None:
+            mesh = await inspect_host(self._network, had_network=self._has_made())
+        mesh = await self._unless_taken(mesh)
         if self._config.network.enabled is Switch.ON and not mesh.has_addresses:
             raise Unavailable(f'[network] enabled = "true", but it is not available: {mesh.reason}')
         if mesh != self.mesh:
             _log.info("mesh kind=%s reason=%s", mesh.kind, mesh.reason)
         self.mesh = mesh
-
-    async def _look(self) -> Mesh:
-        """Asks again where there was one before: leaving it for a moment would cut connections."""
-        against = why_none(self._config, os.environ, self._has_made)
-        if against is not None:
-            return against
-        mesh = await inspect_host(self._network)
-        for _ in range(LOOKS_MORE if self._has_made() else 0):
-            if mesh.has_addresses:
-                break
-            await asyncio.sleep(LOOK_AGAIN_S)
-            mesh = await inspect_host(self._network)
-        return mesh
 
     def _has_made(self) -> bool:
         return self._base.disk.read(MADE) is not None
@@ -169,19 +159,24 @@ class NodeNetworking:
         return {**own, **self._sites.loops(node)}
 
 
-async def inspect_host(network: Network) -> Mesh:
-    """Return what the host can do, and try again if it is too slow to tell.
+async def inspect_host(network: Network, *, had_network: bool) -> Mesh:
+    """Return what the host can do, and retry while the answer is in doubt.
 
-    Tasks that were placed meanwhile would stay outside the cluster's network.
+    A timeout is always retried, because tasks placed meanwhile would stay outside the cluster's network.
+    Other failures are retried if the host had the network, because leaving it would cut connections.
     """
-    reason = ""
-    for _ in range(TIMEOUTS_MAX):
+    for attempt in range(INSPECTIONS_MAX):
+        if attempt:
+            await asyncio.sleep(INSPECTION_PAUSE_S)
         try:
-            return await network.look()
+            mesh = await network.look()
         except Unavailable as error:
             _log.warning("mesh_unknown cause=%s", error)
-            reason = str(error)
-    return Mesh(MeshKind.ENGINE, reason=reason)
+            mesh = Mesh(MeshKind.ENGINE, reason=str(error))
+            continue
+        if mesh.has_addresses or not had_network:
+            break
+    return mesh
 
 
 def engine_of(config: Config, env: Mapping[str, str]) -> str:

@@ -133,3 +133,17 @@ async def test_directory_behind_link_is_refused(tmp_path: Path, path: str) -> No
     with pytest.raises(Unavailable, match="its path has a symbolic link"):
         await files_in(tmp_path / path).save("n1", a_state)
     assert not list(tmp_path.rglob("*.snapshot"))
+
+
+async def test_link_planted_after_the_cleanup_is_not_followed(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The attacker also guesses the random part of the name."""
+    victim = tmp_path / "victim"
+    victim.write_text("untouched")
+    partial = tmp_path / ".cube-n1.guessed.partial"
+    monkeypatch.setattr("secrets.token_hex", lambda _: "guessed")
+    monkeypatch.setattr(backup_files, "_remove_partial_files", lambda *_: partial.symlink_to(victim))
+    with pytest.raises(Unavailable, match="exists"):
+        await files_in(tmp_path).save("n1", a_state)
+    assert victim.read_bytes() == b"untouched"

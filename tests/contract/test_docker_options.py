@@ -12,6 +12,7 @@ import msgspec
 import pytest
 
 from cube.adapters.docker_driver import DockerSettings
+from cube.adapters.docker_engine.parent_group import ParentGroup
 from cube.model.allowed import ALLOW_WORDS, CAPABILITIES
 from cube.model.errors import DriverFailed
 from cube.model.spec import DockerOptions, MountSpec, MountType, Ulimit
@@ -119,6 +120,8 @@ async def test_limits_and_options_are_the_containers(rig: DockerRig) -> None:
         ("devices", {"docker": DockerOptions(devices=("/dev/fuse",))}),
         ("gpus", {"docker": DockerOptions(gpus="all")}),
         ("security_opt", {"docker": DockerOptions(security_opt=("seccomp=unconfined",))}),
+        ("host_namespaces", {"docker": DockerOptions(pid="host")}),
+        ("sysctls", {"docker": DockerOptions(sysctls={"kernel.core_pattern": "|x"})}),
         ("bind", {"mounts": (MountSpec(MountType.BIND, "/x", source="/etc"),)}),
     ],
 )
@@ -149,6 +152,23 @@ async def test_what_the_node_allows_is_done(docker_host: str) -> None:
         assert [mount["Source"] for mount in host["Mounts"]] == ["/etc"]
     finally:
         await rig.close()
+
+
+async def test_container_is_created_below_the_parent_cgroup(
+    rig: DockerRig, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The request is recorded, because this host need not have cgroup v2."""
+    parents = []
+
+    def start(_client: object, _marks: object, _launch: object, config: Any, **_: object) -> None:
+        parents.append(config["HostConfig"].get("CgroupParent"))
+        raise DriverFailed("recorded", "the request was recorded", transient=False)
+
+    monkeypatch.setattr(ParentGroup, "name", lambda *_: "cube.slice")
+    monkeypatch.setattr("cube.adapters.docker_engine.containers.start", start)
+    with pytest.raises(DriverFailed, match="recorded"):
+        await run(rig, rig.launch(new_task_id()))
+    assert parents == ["cube.slice"]
 
 
 async def test_rights_are_those_that_are_documented(rig: DockerRig) -> None:

@@ -12,7 +12,7 @@ from typing import IO, cast
 import pytest
 
 from cube.cli.commands.cp import There, _there
-from cube.cli.files.archives import LINKS_TOLD, READ_BYTES, ArchiveRefused, pack, unpack
+from cube.cli.files.archives import LINKS_TOLD, PART, READ_BYTES, ArchiveRefused, pack, unpack
 
 
 def tree(root: Path) -> dict[str, tuple[int, bytes | str | None]]:
@@ -297,3 +297,13 @@ def test_which_of_the_two_is_in_a_task(text: str, found: There | None) -> None:
 def test_link_to_a_neighbour_of_the_copy_is_left_out(tmp_path: Path) -> None:
     counts = unpack(archive(("top", DIR, ""), ("top/a", SYM, "../.ssh/key")), tmp_path, "copy")
     assert counts.left_out == ["top/a -> ../.ssh/key"]
+
+
+@pytest.mark.parametrize("kind", [SYM, HARD], ids=["symbolic", "hard"])
+def test_link_in_place_of_partial_file_is_not_followed(tmp_path: Path, kind: bytes) -> None:
+    victim = tmp_path / "victim"
+    victim.write_text("untouched")
+    (os.symlink if kind == SYM else os.link)(victim, tmp_path / f"copy{PART}")
+    unpack(archive(("top", FILE, "")), tmp_path, "copy")
+    assert victim.read_text() == "untouched"
+    assert (tmp_path / "copy").read_text() == "evil"

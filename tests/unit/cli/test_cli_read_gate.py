@@ -15,7 +15,6 @@ from cube.cli.files.job_files import JobFiles, read_job
 from cube.cli.files.read_gate import allow_read_option
 from cube.cli.images.build import make_sure
 from cube.cli.images.build_paths import check_build
-from cube.cli.install.ownership import replaceable_part
 
 
 @pytest.fixture
@@ -122,12 +121,3 @@ def test_dotenv_cannot_name_further_files(project: Path, variable: str) -> None:
     (project / ".env").write_text(f"{variable}=../outside\n")
     job = read_job(compose(project, "environment: ['B=${A:-unset}']"))
     assert b"unset" in job.data
-
-
-def test_program_in_writable_directory_is_replaceable(tmp_path: Path) -> None:
-    (tmp_path / "open").mkdir()
-    (tmp_path / "open").chmod(0o777)
-    (tmp_path / "open/cube").touch()
-    (tmp_path / "link").symlink_to("open/cube")
-    assert replaceable_part(tmp_path / "link", set()) is not None
-    assert replaceable_part(Path("/bin/sh"), set()) is None

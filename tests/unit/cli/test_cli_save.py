@@ -10,7 +10,10 @@ from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
+from click.testing import CliRunner
 
+from cube.cli.context import Settings
+from cube.cli.root import make_root
 from tests.command_line import Done, cube_alone
 from tests.unit.cli.test_cli_restore import a_world, save
 
@@ -97,3 +100,18 @@ def test_where_no_file_can_be_is_told(tmp_path: Path, state: bytes) -> None:
         assert done.code == 1
         assert "cannot write" in done.err
     assert save_to(tmp_path / "out", "127.0.0.1:1").code == 7
+
+
+def test_link_in_place_of_partial_file_is_not_followed(
+    tmp_path: Path, state: bytes, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The attacker guesses the random part of the name."""
+    victim = tmp_path / "victim"
+    victim.write_text("untouched")
+    (tmp_path / ".out.guessed.partial").symlink_to(victim)
+    monkeypatch.setattr("secrets.token_hex", lambda _: "guessed")
+    with agent(state, len(state)) as address, contextlib.closing(Settings()) as settings:
+        words = ["--addr", address, "raft", "snapshot", "save", str(tmp_path / "out")]
+        result = CliRunner().invoke(make_root(), words, obj=settings, env={"HOME": str(tmp_path)})
+    assert victim.read_bytes() == b"untouched"
+    assert "File exists" in f"{result.output} {result.exception}"

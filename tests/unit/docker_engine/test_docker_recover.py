@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable
 from typing import Any
+from unittest.mock import Mock
 
 import pytest
 
@@ -97,3 +98,20 @@ async def test_what_starts_while_it_is_looked_at_is_not_removed() -> None:
         engine.states["late"] = "running"
     assert [one.state for one in await recovering] == [RunState.RUNNING]
     assert engine.removed == []
+
+
+async def test_container_of_an_earlier_agent_gets_its_interface_filter() -> None:
+    class NetworkedEngine(Engine):
+        def inspect_container(self, name: str) -> dict[str, Any]:
+            inspected = super().inspect_container(name)
+            inspected["State"] |= {"Running": True, "Pid": 42}
+            networks = {"cube1": {"IPAMConfig": {"IPv4Address": "10.212.1.2"}}}
+            return inspected | {
+                "HostConfig": {"NetworkMode": "cube1"},
+                "NetworkSettings": {"Networks": networks},
+            }
+
+    driver = driver_on(NetworkedEngine(old="running"))
+    identities = driver._identities = Mock()
+    await driver.recover()
+    identities.confine.assert_called_once_with("old", 42, "10.212.1.2")

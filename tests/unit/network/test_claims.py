@@ -3,12 +3,15 @@
 from __future__ import annotations
 
 import socket
+from pathlib import Path
 
 import pytest
 
+from cube.adapters.file_disk import FileDisk
 from cube.adapters.held_ports import HeldPorts
+from cube.adapters.linux_network import network, tools
 from cube.adapters.linux_network.host import accept_position
-from cube.agent.network import TIMEOUTS_MAX, inspect_host
+from cube.agent.network import INSPECTIONS_MAX, inspect_host
 from cube.model.errors import Unavailable
 from cube.model.network import Mesh, MeshKind
 from cube.model.spec import Protocol
@@ -52,16 +55,49 @@ def test_accept_rule_goes_after_docker_user(rules: list[str], expected: tuple[in
     assert accept_position("\n".join(["-P FORWARD DROP", *rules]), "cube1") == expected
 
 
+TIMEOUT = Unavailable("nft has not ended after 20 s")
+FAILURE = Mesh(MeshKind.ENGINE, reason="nft failed")
+
+
 @pytest.mark.parametrize(
-    ("timeouts", "kind"), [(1, MeshKind.KERNEL), (TIMEOUTS_MAX, MeshKind.ENGINE)]
+    ("answers", "had_network", "kind"),
+    [
+        ([TIMEOUT] * (INSPECTIONS_MAX - 1), False, MeshKind.KERNEL),
+        ([TIMEOUT] * INSPECTIONS_MAX, False, MeshKind.ENGINE),
+        ([FAILURE], False, MeshKind.ENGINE),
+        ([FAILURE, TIMEOUT], True, MeshKind.KERNEL),
+        ([FAILURE] * INSPECTIONS_MAX, True, MeshKind.ENGINE),
+    ],
 )
-async def test_host_is_inspected_again_after_a_timeout(timeouts: int, kind: MeshKind) -> None:
-    errors = [Unavailable("nft has not ended after 20 s")] * timeouts
+async def test_host_is_inspected_again_after_a_timeout_or_if_it_had_the_network(
+    answers: list[Mesh | Unavailable],
+    had_network: bool,
+    kind: MeshKind,
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.setattr("cube.agent.network.INSPECTION_PAUSE_S", 0)
+    remaining = iter(answers)
 
     class SlowNetwork(FakeNetwork):
         async def look(self) -> Mesh:
-            if errors:
-                raise errors.pop()
-            return self.mesh
+            answer = next(remaining, self.mesh)
+            if isinstance(answer, Unavailable):
+                raise answer
+            return answer
 
-    assert (await inspect_host(SlowNetwork())).kind is kind
+    assert (await inspect_host(SlowNetwork(), had_network=had_network)).kind is kind
+
+
+async def test_nft_that_hangs_is_reported_as_a_timeout_and_not_as_a_missing_network(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    (tmp_path / "nft").write_text("#!/bin/sh\nexec /bin/sleep 1000\n")
+    (tmp_path / "nft").chmod(0o755)
+    monkeypatch.setattr(tools, "PATH", str(tmp_path))
+    monkeypatch.setattr(tools, "TIMEOUT_S", 0.01)
+    monkeypatch.setattr(network, "_reason_against", lambda: "")
+    host = network.LinuxNetwork(
+        FileDisk(tmp_path), interface="cube", port=7703, address="10.0.0.1", owner=""
+    )
+    with pytest.raises(Unavailable, match="nft has not ended"):
+        await host.look()
