@@ -5,6 +5,7 @@ from __future__ import annotations
 import contextlib
 import ctypes
 import os
+import pwd
 import subprocess
 import threading
 from collections.abc import AsyncIterator, Iterator
@@ -196,6 +197,20 @@ async def test_nothing_of_another_task_is_open_to_a_task(rig: ProcessRig) -> Non
     for closed in ("work", "logs", "attempts"):
         assert (home / closed).stat().st_mode & 0o077 == 0
     assert (await rig.driver.inspect(victim.task_id, 1)).state is RunState.RUNNING
+
+
+async def test_task_with_a_named_account_reads_other_processes_of_that_uid(rig: ProcessRig) -> None:
+    """This is why `[drivers.process] users` is empty by default."""
+    nobody = pwd.getpwnam("nobody")
+    with subprocess.Popen(
+        ["/bin/cat"],
+        stdin=subprocess.PIPE,
+        env={"PASSWORD": "canary"},
+        user=nobody.pw_uid,
+        group=nobody.pw_gid,
+    ) as victim:
+        launch = rig.shell(rig.launch(new_task_id()), f"cat /proc/{victim.pid}/environ; echo")
+        assert "canary" in await output_of(rig, changed(launch, user="nobody"))
 
 
 @pytest.mark.docker

@@ -15,6 +15,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+from aiohttp import web
 
 from cube.adapters.file_disk import FileDisk
 from cube.adapters.site_proxy import CaddyProxy
@@ -198,3 +199,25 @@ def test_private_key_with_pem_header_is_encoded_anew() -> None:
     key = CERTIFICATE.key.replace("-----\n", "-----\nComment: $(id)\n\n", 1)
     read = X509SiteCertificates().read((CERTIFICATE.chain + key).encode(), "shop.org")
     assert read.key == CERTIFICATE.key
+
+
+async def test_redirect_from_proxy_is_not_followed(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    proxy = CaddyProxy(tmp_path)
+    monkeypatch.chdir(proxy.mounts(b"{}")[1].source)
+    paths = []
+
+    async def redirect(request: web.BaseRequest) -> web.Response:
+        paths.append(request.path)
+        return web.Response(status=307, headers={"Location": "/elsewhere"})
+
+    runner = web.ServerRunner(web.Server(redirect))
+    await runner.setup()
+    try:
+        await web.UnixSite(runner, "admin.sock").start()
+        with contextlib.suppress(Unavailable):
+            await proxy.load(b"{}")
+    finally:
+        await runner.cleanup()
+    assert paths == ["/load"]

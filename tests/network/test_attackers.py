@@ -134,6 +134,14 @@ def test_task_reaches_other_tasks_only_with_a_common_network(lab: Lab) -> None:
         assert lab.ask_udp("1t2", address).endswith(WEB)
 
 
+def test_host_reaches_every_task_and_tasks_reach_the_engines_bridges(lab: Lab) -> None:
+    """These are limits that docs/SECURITY.md states."""
+    for address in (*TASK_TARGETS, BLOG):
+        assert lab.ask_udp(1, address).endswith(GATE1)
+    with lab.listening("bridge", "container", "", PORT):
+        assert lab.ask_udp("1t4", "172.17.0.2").startswith("container ")
+
+
 def test_outsider_cannot_use_a_tasks_address_at_a_published_port(lab: Lab) -> None:
     with nothing_arrives(lab), open_socket(lab, "clients") as udp:
         udp.setsockopt(socket.SOL_IP, socket.IP_TRANSPARENT, 1)

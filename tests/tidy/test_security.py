@@ -13,7 +13,7 @@ PAGE = (ROOT / "docs" / "SECURITY.md").read_text()
 
 
 def test_every_test_that_it_names_exists() -> None:
-    named = re.findall(r"`(tests/[a-z_/]+\.py)(?:::([a-z_0-9]+))?`", PAGE)
+    named = re.findall(r"`(tests/[a-z_0-9/]+\.py)(?:::([a-z_0-9]+))?`", PAGE)
     assert len(named) > 15
     for path, name in named:
         assert (ROOT / path).exists(), path
@@ -22,7 +22,12 @@ def test_every_test_that_it_names_exists() -> None:
 
 
 def test_every_promise_names_a_test() -> None:
-    for heading in ("Who can do what", "What is encrypted"):
+    for heading in (
+        "Who can do what",
+        "Directories that others can write",
+        "Pages in a browser",
+        "What is encrypted",
+    ):
         section = PAGE.partition(f"## {heading}\n")[2].partition("\n## ")[0]
         rows = [line for line in section.splitlines() if line.startswith("| ")][1:]
         assert rows
