@@ -165,6 +165,7 @@ async def inspect_host(network: Network, *, had_network: bool) -> Mesh:
     A timeout is always retried, because tasks placed meanwhile would stay outside the cluster's network.
     Other failures are retried if the host had the network, because leaving it would cut connections.
     """
+    mesh = Mesh()
     for attempt in range(INSPECTIONS_MAX):
         if attempt:
             await asyncio.sleep(INSPECTION_PAUSE_S)

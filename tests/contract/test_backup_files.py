@@ -143,7 +143,9 @@ async def test_link_planted_after_the_cleanup_is_not_followed(
     victim.write_text("untouched")
     partial = tmp_path / ".cube-n1.guessed.partial"
     monkeypatch.setattr("secrets.token_hex", lambda _: "guessed")
-    monkeypatch.setattr(backup_files, "_remove_partial_files", lambda *_: partial.symlink_to(victim))
+    monkeypatch.setattr(
+        backup_files, "_remove_partial_files", lambda *_: partial.symlink_to(victim)
+    )
     with pytest.raises(Unavailable, match="exists"):
         await files_in(tmp_path).save("n1", a_state)
     assert victim.read_bytes() == b"untouched"

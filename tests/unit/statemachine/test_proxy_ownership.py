@@ -126,6 +126,22 @@ def test_other_spelling_of_site_is_not_a_valid_job(site: str) -> None:
         parse_toml(text.format(site).encode())
 
 
+@pytest.mark.parametrize("name", ["cert/a.org", ACCOUNT])
+@pytest.mark.parametrize(
+    "line",
+    [
+        'env.KEY = { secret = "NAME" }',
+        'mounts = [{ type = "secret", source = "NAME", target = "/key" }]',
+        'docker.registry_secret = "NAME"',
+    ],
+)
+def test_job_cannot_name_certificate_or_acme_account_as_secret(line: str, name: str) -> None:
+    text = f'name = "a"\ntype = "service"\n[groups.a]\nimage = "a"\n{line}\n'
+    parse_toml(text.replace("NAME", "other").encode())
+    with pytest.raises(BadConfig):
+        parse_toml(text.replace("NAME", name).encode())
+
+
 def test_proxy_job_submitted_by_deployer_before_level_4_is_replaced() -> None:
     cluster = cluster_at(OWNERSHIP - 1)
     cluster.do(c.SubmitJob(ingress_job("evil"), JobId("evil")), actor=DEPLOYER)
