@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import errno
 import socket
+from collections.abc import Mapping
 
 from cube.adapters import port_users
 from cube.adapters.host_ports import port_free
@@ -27,17 +28,18 @@ class HeldPorts:
 
     def __init__(self, address: str = "", names_port: int = NAMES_PORT) -> None:
         self._held: dict[Port, list[socket.socket]] = {}
-        self._at_loopback: frozenset[Port] = frozenset()
+        self._at_loopback: Mapping[Port, frozenset[str]] = {}
         self._names_port = names_port
         is_one = address not in ("", EVERYWHERE) and ":" not in address
         self._at = [*RESOLVERS_AT, *([address] if is_one else [])]
 
     def hold(
-        self, wanted: frozenset[Port], at_loopback: frozenset[Port] = frozenset()
+        self, wanted: frozenset[Port], at_loopback: Mapping[Port, frozenset[str]] | None = None
     ) -> frozenset[Port]:
         """See cube.services.network_loop.PortHolder."""
-        moved, self._at_loopback = self._at_loopback ^ at_loopback, at_loopback
-        for port in self._held.keys() - (wanted - moved):
+        before, self._at_loopback = self._at_loopback, at_loopback or {}
+        kept = {port for port in wanted if before.get(port) == self._at_loopback.get(port)}
+        for port in self._held.keys() - kept:
             _close(self._held.pop(port))
         return frozenset(port for port in wanted if port not in self._held and not self._take(port))
 
@@ -52,7 +54,7 @@ class HeldPorts:
     def _take(self, port: Port) -> bool:
         kind = socket.SOCK_STREAM if port[0] is Protocol.TCP else socket.SOCK_DGRAM
         if port in self._at_loopback:
-            addresses = [LOOPBACK]
+            addresses = sorted(self._at_loopback[port])
         elif port[1] != self._names_port:
             addresses = [EVERYWHERE]
         elif port_users.is_used_outside(port[1], port[0], RANGES):

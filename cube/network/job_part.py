@@ -208,7 +208,8 @@ class _Making:
             found = HostPort(port.protocol, port.host, Endpoint(address, port.target))
             if port.address:
                 # Tasks have no IPv6, so a port at ::1 is served at the IPv4 address of localhost.
-                at = "127.0.0.1" if ":" in port.address else port.address
+                # Release 0.2.0 accepted a trailing bracket, which is a syntax error in the rules.
+                at = "127.0.0.1" if ":" in port.address else port.address.removesuffix("]")
                 self._loopback_ports.append(msgspec.structs.replace(found, address=at))
             else:
                 is_private = is_private_port(group, port.name)

@@ -35,11 +35,11 @@ class PortHolder(Protocol):
     """Ports of this host that rules lead away from whoever listens there."""
 
     def hold(
-        self, wanted: frozenset[Port], at_loopback: frozenset[Port] = frozenset()
+        self, wanted: frozenset[Port], at_loopback: Mapping[Port, frozenset[str]] | None = None
     ) -> frozenset[Port]:
         """Reserve these ports, release all others, and return those that another program has.
 
-        The ports of `wanted` that are also in `at_loopback` are reserved at 127.0.0.1 only.
+        The ports of `wanted` that are also in `at_loopback` are reserved only at the addresses there.
         """
         ...
 
@@ -175,9 +175,12 @@ class NetworkLoop:
         """Where sshd has port 22, a rule for it would lock people out: it is left out."""
         ports = {(one.protocol, one.port) for one in wanted.published}
         ports |= {(one.protocol, one.port) for one in wanted.host_ports}
-        loopback = frozenset((one.protocol, one.port) for one in wanted.loopback_ports) - ports
         ports -= set(wanted.process_ports)  # a task of ours listens there itself
-        taken = self._holder.hold(loopback | ports, loopback)
+        loopback: dict[Port, frozenset[str]] = {}
+        for one in wanted.loopback_ports:
+            if (key := (one.protocol, one.port)) not in ports:
+                loopback[key] = loopback.get(key, frozenset()) | {one.address}
+        taken = self._holder.hold(frozenset(ports | loopback.keys()), loopback)
         if taken != self.ports_taken.keys():
             for protocol, port in sorted(taken - self.ports_taken.keys()):
                 _log.warning("port_taken protocol=%s port=%d: not published here", protocol, port)

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 
 import msgspec
 
@@ -97,6 +97,7 @@ class FakePorts:
     def __init__(self) -> None:
         self.taken: dict[int, str] = {}
         self.held: frozenset[tuple[Protocol, int]] = frozenset()
+        self.at_loopback: Mapping[tuple[Protocol, int], frozenset[str]] | None = None
         self.error: OSError | None = None
 
     def port_free(self, host: str, port: int, protocol: Protocol) -> bool:
@@ -110,8 +111,9 @@ class FakePorts:
     def hold(
         self,
         wanted: frozenset[tuple[Protocol, int]],
-        at_loopback: frozenset[tuple[Protocol, int]] = frozenset(),
+        at_loopback: Mapping[tuple[Protocol, int], frozenset[str]] | None = None,
     ) -> frozenset[tuple[Protocol, int]]:
+        self.at_loopback = at_loopback
         refused = frozenset(one for one in wanted if one[1] in self.taken)
         self.held = wanted - refused
         return refused

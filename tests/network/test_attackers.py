@@ -10,7 +10,7 @@ from collections.abc import Iterator
 import msgspec
 import pytest
 
-from cube.adapters.linux_network.links import INBOUND_PORT
+from cube.adapters.linux_network.links import INBOUND_PORT, NOWHERE
 from cube.adapters.linux_network.names import ACCEPTED, mac
 from cube.model.network import Transport, gateway, service_address, task_address
 from cube.model.spec import Protocol
@@ -182,6 +182,21 @@ def test_bridge_container_cannot_pose_as_another_node(lab: Lab) -> None:
     with nothing_arrives(lab), open_socket(lab, "bridge", *RAW) as raw:
         for target in (lab.address(1), "172.17.0.1"):
             raw.sendto(datagram(lab.address(2), target, TUNNEL_PORT, forged), (target, 0))
+
+
+def test_unresolved_peer_does_not_admit_packets_without_a_source(lab: Lab) -> None:
+    """Its placeholder is 0.0.0.0, a source that the kernel accepts in broadcasts, for DHCP."""
+    forged = datagram(NOWHERE, "255.255.255.255", TUNNEL_PORT, vxlan(2, 1, datagram(DB2, DB1)))
+    lab.cluster.hosts[3] = NOWHERE
+    try:
+        lab.apply(1)
+        kind = (socket.AF_PACKET, socket.SOCK_RAW)
+        with nothing_arrives(lab), open_socket(lab, "bridge", *kind) as raw:
+            raw.bind(("eth0", 0))
+            raw.send(frame(mac_of(lab, "bridge"), "ff:ff:ff:ff:ff:ff", forged))
+    finally:
+        del lab.cluster.hosts[3]
+        lab.apply(1)
 
 
 @pytest.mark.parametrize(

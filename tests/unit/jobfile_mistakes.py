@@ -294,6 +294,8 @@ ONE_ERROR = [
     (GROUP + "ports.a = { target = 1, published = 80 }", "groups.g.ports.a.published", "`publish`"),
     (GROUP + "ports.a = { target = 1, address = '10.0.0.1' }", "groups.g.ports.a.address", "::1"),
     (GROUP + "ports.a = { target = 1, address = 'localhost' }", "groups.g.ports.a.address", "::1"),
+    (GROUP + "ports.a = { target = 1, address = '127.0.0.1]' }", "groups.g.ports.a.address", "::1"),
+    (GROUP + "ports.a = { target = 1, address = '::1%a b' }", "groups.g.ports.a.address", "::1"),
     (
         GROUP + "ports.a = { target = 1, publish = 80, address = '127.0.0.1' }",
         "groups.g.ports.a.address",

@@ -35,13 +35,26 @@ def test_loopback_port_is_held_at_its_own_address_only() -> None:
     held = HeldPorts()
     with socket.socket() as neighbour, socket.socket() as rival:
         neighbour.bind(("127.0.0.53", port))
-        assert held.hold(wanted, at_loopback=wanted) == frozenset()
+        assert held.hold(wanted, dict.fromkeys(wanted, frozenset({HERE}))) == frozenset()
         assert held.port_free(HERE, port, Protocol.TCP)
         with pytest.raises(OSError, match="in use"):
             rival.bind((HERE, port))
         assert held.hold(wanted) == wanted  # the same number, now for all addresses
         rival.bind((HERE, port))
-        assert held.hold(wanted, at_loopback=wanted) == wanted
+        assert held.hold(wanted, dict.fromkeys(wanted, frozenset({HERE}))) == wanted
+
+
+@pytest.mark.parametrize(("listener", "is_free"), [("127.0.0.53", False), (HERE, True)])
+def test_port_at_another_loopback_address_is_tested_there(listener: str, is_free: bool) -> None:
+    [port] = free_ports(1)
+    wanted = frozenset({(Protocol.UDP, port)})
+    held = HeldPorts()
+    with socket.socket(type=socket.SOCK_DGRAM) as resolver:
+        resolver.bind((listener, port))
+        taken = held.hold(wanted, dict.fromkeys(wanted, frozenset({"127.0.0.53"})))
+        assert taken == (frozenset() if is_free else wanted)
+        assert held.port_free("127.0.0.53", port, Protocol.UDP) is is_free
+    held.hold(frozenset())
 
 
 def test_a_port_with_a_listener_is_left_to_it() -> None:

@@ -238,8 +238,10 @@ def _input(wanted: NodeNetwork, names: Names, port: int, ours: str, tunnels: str
     accept = f"meta mark set {ACCEPTED:#x} accept"
     strangers = ""
     if wanted.transport is Transport.PLAIN:
-        known = ", ".join(peer.address for peer in ipv4(remote(wanted)))
-        strangers = f"udp dport {port} ip saddr != {{ {known or NOWHERE} }} drop"
+        # NOWHERE is no peer's address, and the kernel accepts it as the source of a broadcast.
+        known = ", ".join(one.address for one in ipv4(remote(wanted)) if one.address != NOWHERE)
+        others = f"ip saddr != {{ {known} }}" if known else "meta nfproto ipv4"
+        strangers = f"udp dport {port} {others} drop"
     return f"""
   chain input {{ type filter hook input priority filter - 5;
     udp dport {INBOUND_PORT} iifname != {{ {tunnels} }} drop

@@ -12,6 +12,8 @@ from cube.model.treeread import Table, join, shown
 
 NAME = re.compile(r"[a-z0-9]([a-z0-9-]{0,61}[a-z0-9])?")
 NAME_ACCEPTED = "accepted: a-z, 0-9 and -, 1 to 63 characters, no - at either end"
+# No name, brackets or IPv6 zone: the text goes into the node's packet filter and to the engine.
+BARE_ADDRESS = re.compile(r"[0-9a-fA-F.:]+")
 # One label of a host name, as services of compose files are called: my_db, Redis.
 ALIAS = re.compile(r"[A-Za-z0-9_]([A-Za-z0-9_-]{0,61}[A-Za-z0-9_])?")
 ALIAS_ACCEPTED = "accepted: letters, digits, - and _, 1 to 63 characters, no dots"
@@ -60,7 +62,7 @@ def _network_mode(group: Table) -> str:
 def _address(port: Table, *, is_on_host: bool) -> str:
     """Empty, or a loopback address: of others nobody knows which node has them."""
     address = port.text("address")
-    if address and (address == "localhost" or not is_loopback(address) or "[" in address):
+    if address and not (BARE_ADDRESS.fullmatch(address) and is_loopback(address)):
         port.error("address", f"{shown(address)} is not accepted", "accepted: 127.0.0.1, ::1")
         return ""
     if address and is_on_host:

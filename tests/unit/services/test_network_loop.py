@@ -229,3 +229,22 @@ def test_loopback_port_of_another_program_is_left_out_and_a_free_one_is_held() -
         assert world.ports.held == {(Protocol.TCP, 5432)}
 
     run_virtual(main())
+
+
+@pytest.mark.parametrize(
+    ("asked", "held"),
+    [("127.0.0.53", "127.0.0.53"), ("::1", "127.0.0.1"), ("127.0.0.1]", "127.0.0.1")],
+)
+def test_loopback_port_is_held_at_the_address_of_its_rule(asked: str, held: str) -> None:
+    """Release 0.2.0 accepted the bracket, which makes nft reject all of the node's rules."""
+
+    async def main() -> None:
+        machine = networked("a")
+        machine.submit(job("dns", {"dns": container(ports={"p": PortSpec(53, 53, address=asked)})}))
+        machine.run("dns", "dns", "a", state="scheduled")
+        world = World(machine)
+        await standing(world)
+        assert [one.address for one in world.host.applied[-1].loopback_ports] == [held]
+        assert world.ports.at_loopback == {(Protocol.TCP, 53): frozenset({held})}
+
+    run_virtual(main())
