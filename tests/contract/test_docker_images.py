@@ -362,6 +362,19 @@ async def test_application_does_not_get_an_image_that_was_built_on_the_node(
         rig.client.remove_image(image, force=True)
 
 
+@pytest.mark.parametrize("pull", ["missing", "always"])
+async def test_application_does_not_replace_an_image_that_was_built_on_the_node(
+    rig: DockerRig, store: Registry, pull: str
+) -> None:
+    image, built = f"{store.address}/app:1", f"{store.address}/built:1"
+    store.push("built", "1", "operator's")
+    rig.client.pull(built)
+    rig.client.tag(built, f"{store.address}/app", "1")
+    digest = store.push("app", "1", "planted")
+    assert await said(rig, of_app(rig, "shop", image, pull=pull)) == (digest, "planted")
+    assert (await said(rig, asking(rig, image)))[1] == "operator's"
+
+
 async def test_application_restarts_its_image_while_the_registry_is_down(rig: DockerRig) -> None:
     with registry() as store:
         image, digest = f"{store.address}/app:1", store.push("app", "1", "one")

@@ -152,18 +152,27 @@ class Images:
         if not launch.must_prove_access or self._source_of(image, digest):
             return await self._ensure(launch)
         reference = pinned(image, digest)
-        found = await self._find(reference) if digest or policy != "always" else None
-        if found is not None and found.digest:
-            proof = _proof(launch.app, found.digest)
-            if await self._engine.call(lambda client: image_store.inspect(client, proof)):
-                return found.digest
+        found = await self._find(reference)
+        is_proved = found is not None and await self._has_proof(launch.app, found.digest)
+        if found is not None and is_proved and (digest or policy != "always"):
+            return found.digest
         shown = await self._prove_access(launch, reference)
+        if found is not None and not is_proved:
+            # Other jobs may run the image that has this tag now, so the tag must not move.
+            launch = msgspec.structs.replace(launch, image_digest=shown)
         digest = await self._ensure(launch)
-        if digest != shown:  # the node's tag is older than the registry's, or was built here
-            digest = await self._ensure(_by_tag(launch, "always"))
+        if digest != shown:  # the tag has changed meanwhile
+            digest = await self._ensure(msgspec.structs.replace(launch, image_digest=shown))
         if digest and (found := await self._find(pinned(image, digest))):
             await self._tag(found.name, _proof(launch.app, digest))
         return digest
+
+    async def _has_proof(self, app: str, digest: str) -> bool:
+        """Return whether a registry has shown the image with this digest to the application."""
+        if not digest:
+            return False
+        inspect = partial(image_store.inspect, reference=_proof(app, digest))
+        return await self._engine.call(inspect) is not None
 
     async def _prove_access(self, launch: Launch, reference: str) -> str:
         """Return the digest that the registry shows to the job's own login. Raises DriverFailed.
