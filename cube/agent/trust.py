@@ -149,7 +149,11 @@ class NodeTrust:
 
     def _objection(self, node_id: NodeId, key: str, shown: bytes) -> str:
         """See NodeTls. On any thread."""
-        return objection(self._state(), node_id, key, partial(is_issued_by, shown))
+        is_issuer = partial(is_issued_by, shown)
+        try:
+            return objection(self._state(), node_id, key, is_issuer, self.trusted_cas)
+        except Unavailable as error:
+            return str(error)
 
     # What Raft asks (cube.adapters.raft.peer_tls.PeerTls), on its own thread
 

@@ -107,10 +107,11 @@ def refuses_node(draft: Draft, node: Node | None, facts: NodeFacts) -> str:
 
 
 def objection(
-    state: ClusterState, node_id: NodeId, certificate_key: str, is_issued_by: Callable[[str], bool]
+    state: ClusterState, node_id: NodeId, certificate_key: str, is_issued_by: Callable[[str], bool], trusted_cas: Callable[[], Iterable[str]],
 ) -> str:
     """Why whoever has shown a certificate of this node is not it; empty: it may speak. `is_issued_by`: the
-    CA with this certificate has made it.
+    CA with this certificate has made it. `trusted_cas` returns the CAs that this node's TLS accepts
+    now, which after a restart may be newer than its state.
 
     Who once had the CA's key can make a certificate for any node: for one that is registered it would
     need that node's own key, and for a new one the CA that certifies new nodes. Honest nodes pass
@@ -121,8 +122,10 @@ def objection(
     if node is not None:
         known = node.facts.keys.certificate_key
         return f"not the key of node {node.name}" if known and known != certificate_key else ""
-    outgoing = state.trust.outgoing_ca_pem
-    if outgoing and is_issued_by(outgoing):
+    replaced = [pem for pem in (state.trust.outgoing_ca_pem, state.trust.former_ca_pem) if pem]
+    # Refusing the replaced CAs is not enough: TLS also accepts an intermediate CA or an issuer's name in
+    # another spelling, and an open connection may be older than both.
+    if replaced and (any(map(is_issued_by, replaced)) or not any(map(is_issued_by, trusted_cas()))):
         return (
             f"node {node_id} is not registered, and its certificate is of a CA that was replaced; start "
             "it with an empty data directory and a new join token"

@@ -9,9 +9,13 @@ import ssl
 import threading
 import time
 import urllib.request
+from copy import copy as shallow_copy
 from pathlib import Path
 
 import pytest
+from cryptography import x509
+from cryptography.hazmat.primitives import hashes, serialization
+from cryptography.hazmat.primitives.asymmetric import ec
 
 from cube.adapters.file_disk import FileDisk
 from cube.adapters.raft.links import HELLO_DEADLINE_S
@@ -66,8 +70,37 @@ class Thief:
         self.known: NodeKeys = keys
         sealed = state.trust.ca_key_sealed
         self.ca_key = open_envelope(keys.cluster_key, CA_KEY_PURPOSE, sealed).decode()
+        self.chain = ""
         self._directory = directory
         directory.mkdir()
+
+    def disguised(self, disguise: str) -> Thief:
+        """Return a thief whose certificates pass TLS, but are not directly issued by the stolen CA."""
+        ca = x509.load_pem_x509_certificate(self.ca.encode())
+        thief, name = shallow_copy(self), ca.subject
+        if disguise == "intermediate":  # path_length=0 does not count one with the CA's own name
+            thief.ca_key = make_key()
+        else:  # OpenSSL compares names without regard to case
+            name = x509.Name(x509.NameAttribute(one.oid, str(one.value).upper()) for one in name)
+        signer, key = (
+            serialization.load_pem_private_key(pem.encode(), None)
+            for pem in (self.ca_key, thief.ca_key)
+        )
+        assert isinstance(signer, ec.EllipticCurvePrivateKey)
+        assert isinstance(key, ec.EllipticCurvePrivateKey)
+        builder = x509.CertificateBuilder(
+            ca.subject, name, key.public_key(), 1, ca.not_valid_before_utc, ca.not_valid_after_utc
+        )
+        for extension in (
+            x509.BasicConstraints(ca=True, path_length=0),
+            x509.SubjectKeyIdentifier.from_public_key(key.public_key()),
+            x509.AuthorityKeyIdentifier.from_issuer_public_key(signer.public_key()),
+        ):
+            builder = builder.add_extension(extension, critical=False)
+        made = builder.sign(signer, hashes.SHA256())
+        thief.ca = made.public_bytes(serialization.Encoding.PEM).decode()
+        thief.chain = thief.ca if disguise == "intermediate" else ""
+        return thief
 
     def context(self, node_id: str) -> ssl.SSLContext:
         """As this node, with a certificate made just now; believes everybody."""
@@ -78,7 +111,7 @@ class Thief:
         now_ms = int(time.time() * 1000)
         made = issue(self.ca, self.ca_key, make_request(key), identity, ["127.0.0.1"], now_ms)
         path = self._directory / f"{node_id}.pem"
-        path.write_text(made + key)
+        path.write_text(made + self.chain + key)
         context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
         context.check_hostname, context.verify_mode = False, ssl.CERT_NONE
         context.load_cert_chain(path)
@@ -184,6 +217,8 @@ def test_a_stolen_node_is_out_at_once_and_nobody_else_notices(
         for node in (first, second):
             assert [thief.gets(node, id_) for id_ in ("another", living, gone)] == [403] * 3
             assert thief.is_hung_up_on(node, "another")
+            disguised = [thief.disguised(how) for how in ("intermediate", "other case")]
+            assert [one.gets(node, "another") for one in disguised] == [403, 403]
         wait_for(
             "it is known who holds it up", lambda: "waiting for n3" in secure.cube("status").stdout
         )

@@ -126,7 +126,7 @@ def test_who_has_the_old_ca_s_key_is_refused_from_the_first_entry_on() -> None:
     a.catch_up()
 
     def forged(node_id: str) -> str:
-        return objection(a.state, NodeId(node_id), "key of the thief", OLD_CA.__eq__)
+        return objection(a.state, NodeId(node_id), "key of the thief", OLD_CA.__eq__, a.trusted_cas)
 
     assert forged("id-b") == "not the key of node b"
     assert forged("new") == ""
@@ -134,6 +134,19 @@ def test_who_has_the_old_ca_s_key_is_refused_from_the_first_entry_on() -> None:
     a.catch_up()
     assert "replaced" in forged("new")
     assert forged("id-b") == "not the key of node b"
+
+
+def test_open_connection_of_the_old_ca_stays_refused_in_a_second_rotation() -> None:
+    world = World()
+    a = world.nodes["a"]
+    for _ in range(2):
+        a.catch_up()
+        world.commit(a.tokens.new_ca())
+        for _ in range(ROUNDS_MAX):
+            a.catch_up()
+            assert objection(a.state, NodeId("new"), "thief's", OLD_CA.__eq__, a.trusted_cas)
+            world.round()
+        assert world.state.trust.rotation is None
 
 
 @pytest.mark.parametrize("name", NAMES)
