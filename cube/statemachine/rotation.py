@@ -107,7 +107,11 @@ def refuses_node(draft: Draft, node: Node | None, facts: NodeFacts) -> str:
 
 
 def objection(
-    state: ClusterState, node_id: NodeId, certificate_key: str, is_issued_by: Callable[[str], bool], trusted_cas: Callable[[], Iterable[str]],
+    state: ClusterState,
+    node_id: NodeId,
+    certificate_key: str,
+    is_issued_by: Callable[[str], bool],
+    trusted_cas: Callable[[], Iterable[str]],
 ) -> str:
     """Why whoever has shown a certificate of this node is not it; empty: it may speak. `is_issued_by`: the
     CA with this certificate has made it. `trusted_cas` returns the CAs that this node's TLS accepts

@@ -192,7 +192,9 @@ class Member:
     def admits(self, other: Member) -> str:
         if other.issuer not in self.trusted_cas():
             return "a certificate of an unknown CA"
-        return objection(self.state, other.id, f"key of {other.name}", other.issuer.__eq__, self.trusted_cas)
+        return objection(
+            self.state, other.id, f"key of {other.name}", other.issuer.__eq__, self.trusted_cas
+        )
 
     def register(self) -> None:
         shown = NodeKeyFacts(
