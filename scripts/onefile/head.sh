@@ -18,6 +18,8 @@ resolve() {
 # Only root and this user can change what is in the directory $1, or put another one in its place.
 # A link in the path fails, because its mode is writable by all.
 is_safe() {
+  case $1 in *'
+'*) return 1 ;; esac # a line break in a name would forge a line of ls
   way=$1
   set -- /
   while [ -n "$way" ]; do set -- "$@" "$way"; way=${way%/*}; done

@@ -139,6 +139,25 @@ def test_link_that_is_swapped_after_the_check_is_not_followed(host: Host, tmp_pa
         assert told == (host.output("ps"), "")
 
 
+def test_line_break_in_a_name_cannot_replace_a_missing_directory(
+    host: Host, tmp_path: Path
+) -> None:
+    """The owner of a parent hides it from `ls`, and a directory's name supplies the missing lines."""
+    parent = tmp_path / "shared"
+    host.programs = parent / "a\nd 1 0 x\nd 1 0 y"
+    (host.programs / host.name / "bin").mkdir(parents=True)
+    (host.programs / host.name / "bin/cube-python").symlink_to("/bin/echo")
+    parent.chmod(0o777)
+    (race := tmp_path / "race/ls").parent.mkdir()
+    race.write_text(
+        f'#!/bin/sh\nfor word; do shift; case $word in {parent} | *" y") ;;\n'
+        '*) set -- "$@" "$word" ;; esac; done\n'
+        'PATH=${PATH#*:} exec ls "$@"\n'
+    )
+    race.chmod(0o755)
+    assert host.run("ps", before=f"PATH={race.parent}:$PATH")[0] == ""
+
+
 def test_copy_that_is_a_link_is_not_run(host: Host, tmp_path: Path) -> None:
     host.run("ps")
     host.programs.chmod(0o1777)  # any account can make the link, and swap it

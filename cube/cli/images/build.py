@@ -23,6 +23,9 @@ from cube.model.repository import split_own
 
 # Builders put beside an image when it was built: each build would be a new one, and replace all tasks.
 _SAME_AGAIN = {"BUILDX_NO_DEFAULT_ATTESTATIONS": "1"}
+# Git would obey the configuration of a repository that is hidden in the context, which can name programs,
+# and would fetch the user's private repositories with the user's keys and logins.
+_WITHOUT_GIT = {"BUILDX_GIT_INFO": "0", "BUILDX_GIT_LABELS": "0", "GIT_ALLOW_PROTOCOL": "none"}
 
 
 def make_sure(
@@ -75,7 +78,7 @@ def _run(one: Build, directory: Path) -> None:
         words += ["--tag", image]
     if one.dockerfile:
         words += ["--file", "-"]
-    environment = {**_SAME_AGAIN, **project_environment(), **dict(one.variables)}
+    environment = {**_SAME_AGAIN, **project_environment(), **_WITHOUT_GIT, **dict(one.variables)}
     services = ", ".join(one.services)
     note(f"building {services}")
     try:

@@ -14,17 +14,45 @@ from cube.model.compose.preparation import Build
 
 _SSH_URL = re.compile(r"ssh://|[\w.-]+@[\w.-]+:", re.IGNORECASE)
 _OCI_LAYOUT = "oci-layout://"
+_S3_CACHE = re.compile(r"type\s*=\s*s3", re.IGNORECASE)
+_AWS_FILE_VARIABLES = ("AWS_SHARED_CREDENTIALS_FILE", "AWS_CONFIG_FILE")
+LINKS_MAX = 40  # followed for one path, as in Linux
 
 
 def check_build(build: Build, directory: Path) -> None:
     """Raise CommandError if the build would use a path that the project may not read."""
     gate = ReadGate(directory)
     for path in _readings(directory, _paths(build)):
+        _check_route(path)
         gate.check(path)
     for check, stores in ((gate.check, _stores(build)), (gate.check_output, _outputs(build))):
-        for path in dict.fromkeys(map(real_path, _readings(directory, stores))):
+        for path in dict.fromkeys(_readings(directory, stores)):
+            _check_route(path)
             check(path)
-            _check_links(path)
+            _check_links(real_path(path))
+
+
+def _check_route(path: Path) -> None:
+    """Refuse a path that could lead to another file when docker opens it."""
+    what = f"cannot build with {str(path)!r}"
+    here, links = Path("/"), 0
+    ahead = list(reversed(path.absolute().parts))
+    while ahead:
+        step = Path(os.path.normpath(here / ahead.pop()))
+        if step.parts[1:2] == ("proc",):
+            why = "it leads through /proc, where links such as self/cwd differ between processes"
+            raise CommandError(USAGE, what, why)
+        if os.path.islink(step):
+            if (links := links + 1) > LINKS_MAX:
+                raise CommandError(USAGE, what, "it leads through too many links")
+            ahead += reversed(step.readlink().parts)
+        elif os.path.exists(step):
+            here = step
+        elif ".." in ahead:  # an earlier build could create the directory, as its cache
+            raise CommandError(USAGE, what, f"it leads through {str(step)!r}, which does not exist")
+        else:
+            real_path(step)  # raises if the step only seems to be missing, because it is too long
+            return
 
 
 def _readings(directory: Path, paths: Iterator[str]) -> Iterator[Path]:
@@ -40,6 +68,7 @@ def _check_links(store: Path) -> None:
     for parent, directories, files in os.walk(store):
         for name in (*directories, *files):
             path = os.path.join(parent, name)
+            _check_route(Path(path))
             if not real_path(path).is_relative_to(store):
                 why = "a link in a cache or an image layout must stay in that directory"
                 raise CommandError(USAGE, f"cannot build with {path!r}", why)
@@ -52,8 +81,8 @@ def _stores(build: Build) -> Iterator[str]:
             yield from _field_paths(flag, value)
         elif flag == "--build-context" and (url := value.partition("=")[2]).startswith(_OCI_LAYOUT):
             path = url.removeprefix(_OCI_LAYOUT)
-            tagged = path.partition("@")[0]
-            yield from filter(None, (path, tagged, tagged.rpartition(":")[0]))
+            # Releases of buildx differ in where the path ends and the tag or digest begins.
+            yield from (path[: end.start()] for end in re.finditer(r"[:@]|\Z", path))
 
 
 def _outputs(build: Build) -> Iterator[str]:
@@ -81,6 +110,10 @@ def _paths(build: Build) -> Iterator[str]:
             yield from (path or os.environ.get("SSH_AUTH_SOCK", "") for path in paths)
         elif flag == "--secret":
             yield from _field_paths(flag, value)
+        elif flag in ("--cache-from", "--cache-to") and _S3_CACHE.search(value):
+            # buildx sends the user's AWS credentials to a builder that the project instructs.
+            yield os.path.expanduser("~/.aws")
+            yield from (os.environ.get(name, "") for name in _AWS_FILE_VARIABLES)
 
 
 def _field_paths(flag: str, value: str) -> Iterator[str]:

@@ -18,6 +18,7 @@ from cube.model.treeread import kind, shown
 
 _SERVICE = "service:"  # of additional_contexts: what another service builds
 _REMOTE = re.compile(rf"(https?|git|ssh|oci-layout|docker-image)://|git@|github\.com/|{_SERVICE}")
+_GIT = re.compile(r"https?://.*\.git(#|$)|git://|git@|github\.com/")
 _NEEDS_BUILDKIT = frozenset(
     {"additional_contexts", "cache_to", "entitlements", "no_cache_filter", "platforms", "provenance",
      "sbom", "secrets", "ssh"}
@@ -49,6 +50,9 @@ def read_build(
     if "--platform" not in flags and (platform := service.text("platform")):
         flags += ["--platform", platform]
     flags += _secrets(section, secrets, variables)
+    buildkit = [key for key in sorted(_NEEDS_BUILDKIT) if section.raw(key)]
+    if _GIT.match(context):  # the classic builder would clone it with the user's credentials
+        buildkit.append("context")
     return Build(
         services=(name,),
         images=(image,),
@@ -57,7 +61,7 @@ def read_build(
         dockerfile=section.text("dockerfile_inline") or "",
         tags=tuple(section.words("tags") or ()),
         contexts=tuple(_pairs(section, "additional_contexts")),
-        buildkit=tuple(section.at(key) for key in sorted(_NEEDS_BUILDKIT) if section.raw(key)),
+        buildkit=tuple(map(section.at, buildkit)),
         variables=tuple(variables.items()),
         is_named=service.has("image"),
     )

@@ -58,6 +58,22 @@ def test_a_secret_of_a_build_is_no_variable_of_docker_itself(directory: Path) ->
     assert {f"{given['PATH']}=/evil", f"{given['LD_AUDIT']}=/evil.so"} <= environment
 
 
+def test_docker_is_kept_from_running_git_for_the_project(
+    directory: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Git would obey a repository that is hidden in the context, and fetch with the user's logins."""
+    monkeypatch.setenv("BUILDX_GIT_LABELS", "full")
+    _, environment = build(directory, {})
+    assert {"BUILDX_GIT_INFO=0", "BUILDX_GIT_LABELS=0", "GIT_ALLOW_PROTOCOL=none"} <= environment
+
+
+@pytest.mark.parametrize("context", ["https://a/b.git#main", "git://a/b", "github.com/a/b"])
+def test_git_context_without_buildkit_is_refused(directory: Path, context: str) -> None:
+    (directory / "bin/docker").write_text('#!/bin/sh\n[ "$1" != buildx ]\n')
+    with pytest.raises(CommandError, match=r"build\.context: requires BuildKit"):
+        build(directory, {"context": context})
+
+
 def test_a_context_is_no_option(directory: Path) -> None:
     words, _ = build(directory, {"context": "--iidfile=/home/me/.profile"})
     assert words[-2:] == ["--", "--iidfile=/home/me/.profile"]

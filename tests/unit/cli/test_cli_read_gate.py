@@ -68,7 +68,7 @@ def test_project_file_that_links_outside_is_refused(project: Path, name: str) ->
 @pytest.mark.parametrize(
     "service",
     ["env_file: hidden/token", "volumes: ['./hidden:/a:ro']", "volumes: ['./mount:/a:ro']",
-     "build: hidden"],
+     "build: hidden", "build: hidden/missing"],  # which may exist for docker
 )  # fmt: skip
 def test_link_beyond_longest_path_is_refused(project: Path, service: str) -> None:
     """os.path.realpath() stops resolving links at PATH_MAX, but the kernel does not."""
@@ -132,16 +132,44 @@ def test_token_variable_is_hidden(project: Path, monkeypatch: pytest.MonkeyPatch
         "cache_to: ['type=local,dest=.']",
         "cache_from: ['type=local,src=conf']",
         "additional_contexts: {a: 'oci-layout://conf:1'}",
+        "additional_contexts: {a: 'oci-layout://conf:1:2@sha256:3'}",  # cut at the first colon
+        "cache_from: ['type=s3,bucket=a']",  # buildx adds the user's AWS credentials
+        "cache_to: ['bucket=a,TYPE=s3']",
     ],
 )
 def test_build_path_outside_of_project_is_refused(
     project: Path, build: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setenv("SSH_AUTH_SOCK", str(project.parent / "outside"))
+    (project.parent / ".aws").mkdir()
     top = "secrets: {a: {file: ../outside}, b: {file: 'x,env=HOME'}, c: {file: ''}}"
     [found] = read_job(compose(project, f"build: {{{build}}}", top)).builds
     with pytest.raises(CommandError, match=r"refusing to (read|write)|cannot build with"):
         check_build(found, project)
+
+
+@pytest.mark.parametrize(
+    "target",
+    [
+        "/proc/self/cwd/../outside",  # missing for Cube, but docker runs in the project's directory
+        "/proc/thread-self/cwd/key",  # the project's own file for Cube, but another one for docker
+        "/dev/fd/../cwd/key",
+        "new/../../outside",  # missing until an earlier build has written its cache to `new`
+    ],
+)
+@pytest.mark.parametrize(
+    "build", ["secrets: [a]", "context: cache/link", "cache_from: ['type=local,src=cache']"]
+)
+def test_build_path_that_leads_elsewhere_for_docker_is_refused(
+    project: Path, target: str, build: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    (project / "cache").mkdir()
+    (project / "cache/key").touch()
+    (project / "cache/link").symlink_to(target)
+    monkeypatch.chdir(project / "cache")
+    files = compose(project, f"build: {{{build}}}", "secrets: {a: {file: cache/link}}")
+    with pytest.raises(CommandError, match="cannot build with"):
+        check_build(read_job(files).builds[0], project)
 
 
 def test_build_with_own_files_is_accepted(project: Path) -> None:
