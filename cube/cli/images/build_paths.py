@@ -25,11 +25,17 @@ def check_build(build: Build, directory: Path) -> None:
     for path in _readings(directory, _paths(build)):
         _check_route(path)
         gate.check(path)
-    for check, stores in ((gate.check, _stores(build)), (gate.check_output, _outputs(build))):
-        for path in dict.fromkeys(_readings(directory, stores)):
-            _check_route(path)
-            check(path)
-            _check_links(real_path(path))
+    for store in dict.fromkeys(_readings(directory, _stores(build))):
+        _check_route(store)
+        gate.check(store)
+        _check_links(real_path(store))
+    for store in dict.fromkeys(_readings(directory, _outputs(build))):
+        _check_route(store)
+        gate.check_output(store)
+        for link in _links(real_path(store)):
+            # Even a link within the project could make the build write to .git/config.
+            why = "a cache that the build writes must not contain links"
+            raise CommandError(USAGE, f"cannot build with {str(link)!r}", why)
 
 
 def _check_route(path: Path) -> None:
@@ -65,13 +71,27 @@ def _readings(directory: Path, paths: Iterator[str]) -> Iterator[Path]:
 
 def _check_links(store: Path) -> None:
     """Refuse links out of a cache or image directory. Docker follows them, unlike in a context."""
-    for parent, directories, files in os.walk(store):
-        for name in (*directories, *files):
-            path = os.path.join(parent, name)
-            _check_route(Path(path))
-            if not real_path(path).is_relative_to(store):
-                why = "a link in a cache or an image layout must stay in that directory"
-                raise CommandError(USAGE, f"cannot build with {path!r}", why)
+    for link in _links(store):
+        _check_route(link)
+        if not real_path(link).is_relative_to(store):
+            why = "a link in a cache or an image layout must stay in that directory"
+            raise CommandError(USAGE, f"cannot build with {str(link)!r}", why)
+
+
+def _links(store: Path) -> Iterator[Path]:
+    """Yield the links below a directory. Raise CommandError if a part of it cannot be examined."""
+    waiting = [store] if os.path.isdir(store) else []
+    try:
+        while waiting:
+            with os.scandir(waiting.pop()) as entries:
+                for entry in entries:
+                    if entry.is_symlink():
+                        yield Path(entry.path)
+                    elif entry.is_dir():
+                        waiting.append(Path(entry.path))
+    except OSError as error:
+        what = f"cannot build with {str(error.filename)!r}"
+        raise CommandError(USAGE, what, f"it cannot be listed: {error.strerror}") from None
 
 
 def _stores(build: Build) -> Iterator[str]:

@@ -172,12 +172,40 @@ def test_build_path_that_leads_elsewhere_for_docker_is_refused(
         check_build(read_job(files).builds[0], project)
 
 
+@pytest.mark.parametrize("link", ["ingest/0a/data", "index.json", "oci-layout", "blobs"])
+def test_written_cache_with_link_to_own_file_is_refused(project: Path, link: str) -> None:
+    """The build would write through the link, and Git runs programs that its configuration names."""
+    (project / "conf/link").unlink()
+    (project / ".git").mkdir()
+    (project / ".git/config").touch()
+    (project / link).parent.mkdir(parents=True, exist_ok=True)
+    (project / link).symlink_to(project / ".git/config")
+    files = compose(project, "build: {cache_to: ['type=local,dest=.']}")
+    with pytest.raises(CommandError, match="cannot build with"):
+        check_build(read_job(files).builds[0], project)
+
+
+@pytest.mark.parametrize("cache", ["from: ['type=local,src=conf']", "to: ['type=local,dest=conf']"])
+def test_cache_that_cannot_be_listed_is_refused(
+    project: Path, cache: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Docker can follow the links in a directory of mode 0300. Root could list it, so fake that."""
+    [found] = read_job(compose(project, f"build: {{cache_{cache}}}")).builds
+
+    def refuse(path: str) -> None:
+        raise PermissionError(13, "Permission denied", path)
+
+    with monkeypatch.context() as patch:
+        patch.setattr(os, "scandir", refuse)
+        with pytest.raises(CommandError, match="cannot build with"):
+            check_build(found, project)
+
+
 def test_build_with_own_files_is_accepted(project: Path) -> None:
     (project / "cache/blobs").mkdir(parents=True)
     (project / "cache/latest").symlink_to("blobs")
-    build = (
-        "build: {dockerfile: conf/Dockerfile, secrets: [a], cache_to: ['type=local,dest=cache']}"
-    )
+    caches = "cache_from: ['type=local,src=cache'], cache_to: ['type=local,dest=cache/blobs']"
+    build = f"build: {{dockerfile: conf/Dockerfile, secrets: [a], {caches}}}"
     [found] = read_job(compose(project, build, "secrets: {a: {file: key}}")).builds
     check_build(found, project)
 
