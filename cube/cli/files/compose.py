@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING
 
 from cube.cli.exits import USAGE, CommandError
 from cube.cli.files.origin import directory_of
-from cube.cli.files.read_gate import ReadGate, project_environment
+from cube.cli.files.read_gate import ReadGate, project_environment, real_path
 from cube.cli.output import note
 
 if TYPE_CHECKING:
@@ -38,6 +38,7 @@ def read_compose(
 
     first = named[0][0]
     directory = directory_of(first)
+    _check_directory([file for file, _ in named])
     gate = ReadGate(directory)
     variables = project_environment() | ({PROJECT_VARIABLE: project} if project else {})
     composed = tuple(
@@ -78,6 +79,14 @@ def read_compose(
         over = "".join(f", and over it {file}," for file, _ in named[1:])
         raise CommandError(USAGE, f"{first}{over} has errors", problems, HINT) from None
     raise AssertionError(f"{first} includes files endlessly")
+
+
+def _check_directory(files: Sequence[str]) -> None:
+    """Refuse a link that would give the later files a directory outside of their own tree."""
+    directories = [directory_of(file) for file in files]
+    common = Path(os.path.commonpath(directories))
+    if not real_path(directories[0]).is_relative_to(real_path(common)):
+        ReadGate(common).check(directories[0])
 
 
 def with_existing_volumes(client: Client, composed: Composed) -> Composed:

@@ -89,6 +89,18 @@ def test_link_beyond_longest_path_is_refused(project: Path, service: str) -> Non
         check_build(read_job(compose(project, service)).builds[0], project)
 
 
+@pytest.mark.parametrize("second", ["over.yaml", "conf/over.yaml"])
+def test_first_file_behind_link_to_other_project_is_refused(project: Path, second: str) -> None:
+    """The link would make the other directory the project's, for the second file to read."""
+    (other := project.parent / "other").mkdir()
+    compose(other, "")
+    (other / ".env").write_text("A=canary\n")
+    (project / "base").symlink_to("../other")
+    (project / second).write_text("services: {web: {env_file: .env}}")
+    with pytest.raises(CommandError, match="refusing to read"):
+        read_job(JobFiles((str(project / "base/compose.yaml"), str(project / second))))
+
+
 def test_fifo_is_refused(project: Path) -> None:
     os.mkfifo(project / "fifo")
     with pytest.raises(CommandError, match="not a regular file"):
