@@ -26,12 +26,17 @@ class HeldPorts:
     The agent itself answers for names at `names_port` of an address that only tasks reach. So that port is
     held where others would listen, `address` of this host among them, and not everywhere."""
 
-    def __init__(self, address: str = "", names_port: int = NAMES_PORT) -> None:
+    def __init__(
+        self, address: str = "", names_port: int = NAMES_PORT, tunnel_ports: tuple[int, ...] = ()
+    ) -> None:
+        """Refuse the UDP `tunnel_ports` even while they are free: the tunnels may be created later."""
+        self._tunnel_ports = {(Protocol.UDP, port) for port in tunnel_ports}
         self._held: dict[Port, list[socket.socket]] = {}
         self._at_loopback: Mapping[Port, frozenset[str]] = {}
         self._names_port = names_port
         is_one = address not in ("", EVERYWHERE) and ":" not in address
-        self._at = [*RESOLVERS_AT, *([address] if is_one else [])]
+        self._own = [address] if is_one else []
+        self._at = [*RESOLVERS_AT, *self._own]
 
     def hold(
         self, wanted: frozenset[Port], at_loopback: Mapping[Port, frozenset[str]] | None = None
@@ -45,13 +50,23 @@ class HeldPorts:
 
     def port_free(self, host: str, port: int, protocol: Protocol) -> bool:
         """As of host_ports, for a task whose port this is."""
+        if (protocol, port) in self._tunnel_ports:
+            return False
         return (protocol, port) in self._held or port_free(host, port, protocol)
+
+    def is_used_elsewhere(self, port: Port) -> bool:
+        """See cube.services.network_loop.PortHolder."""
+        own = [one for one in self._own if one.replace(".", "").isdecimal()]  # not a host name
+        ours = (EVERYWHERE, *own, *RANGES)
+        return port_users.is_used_outside(port[1], port[0], ours, connections=False)
 
     async def user_of(self, host: str, port: int, protocol: Protocol) -> str:
         """As cube.ports.host_ports.HostPorts has it."""
         return await asyncio.to_thread(port_users.user_of, host, port, protocol)
 
     def _take(self, port: Port) -> bool:
+        if port in self._tunnel_ports:
+            return False
         kind = socket.SOCK_STREAM if port[0] is Protocol.TCP else socket.SOCK_DGRAM
         if port in self._at_loopback:
             addresses = sorted(self._at_loopback[port])

@@ -34,15 +34,18 @@ def user_of(host: str, port: int, protocol: Protocol) -> str:
     return f"a program of user {uid}"
 
 
-def is_used_outside(port: int, protocol: Protocol, networks: tuple[str, ...]) -> bool:
+def is_used_outside(
+    port: int, protocol: Protocol, networks: tuple[str, ...], *, connections: bool = True
+) -> bool:
     """Return whether a socket has this port at an IPv4 address outside of these networks."""
     ours = [ipaddress.IPv4Network(network) for network in networks]
-    used = [at for _, _, at in _sockets("0.0.0.0", port, protocol) if at.version == 4]
+    sockets = _sockets("0.0.0.0", port, protocol, connections=connections)
+    used = [at for _, _, at in sockets if at.version == 4]
     return any(all(at not in network for network in ours) for at in used)
 
 
 def _sockets(
-    host: str, port: int, protocol: Protocol
+    host: str, port: int, protocol: Protocol, *, connections: bool = True
 ) -> Iterator[tuple[str, int, ipaddress.IPv4Address | ipaddress.IPv6Address]]:
     """Yield the inode, user and address of each socket that keeps others from this port."""
     try:
@@ -54,6 +57,8 @@ def _sockets(
             fields = line.split()
             address, _, number = fields[1].partition(":")
             if int(number, 16) != port or fields[3] == _ENDED:
+                continue
+            if not connections and not fields[2].endswith(":0000"):  # it has a remote port
                 continue
             at = _address(address)
             if at.is_unspecified or wanted.is_unspecified or at == wanted:

@@ -11,6 +11,7 @@ import msgspec
 
 from cube.adapters.held_ports import HeldPorts
 from cube.adapters.linux_network import ranges
+from cube.adapters.linux_network.links import INBOUND_PORT
 from cube.adapters.linux_network.names import Names
 from cube.adapters.linux_network.network import MADE, PROBE_ID, LinuxNetwork
 from cube.adapters.linux_network.probe import LinuxProbe
@@ -53,7 +54,8 @@ class NodeNetworking:
             owner=str(base.data_dir.absolute()),
             mtu=wanted.mtu,
         )
-        self.held = HeldPorts(base.advertise)
+        tunnel_ports = () if wanted.enabled is Switch.OFF else (wanted.port, INBOUND_PORT)
+        self.held = HeldPorts(base.advertise, tunnel_ports=tunnel_ports)
         self._loop = NetworkLoop(
             base.node_id, self._network, base.feed, self.held, base.facts_changed.set
         )

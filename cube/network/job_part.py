@@ -19,7 +19,7 @@ from cube.model.cluster import ClusterState, Job, port_key
 from cube.model.deployment import DeploymentStatus
 from cube.model.ids import NodeId
 from cube.model.ingress import INGRESS_JOB, is_private_port
-from cube.model.lifecycle import Desired
+from cube.model.lifecycle import Desired, TaskState
 from cube.model.network import service_address
 from cube.model.spec import GroupSpec, JobSpec, Protocol
 from cube.model.task import Task, TaskPort
@@ -59,6 +59,7 @@ class JobPart(msgspec.Struct, frozen=True, gc=False):
     host_ports: tuple[HostPort, ...]
     loopback_ports: tuple[HostPort, ...]
     process_ports: tuple[tuple[Protocol, int], ...]
+    awaited_ports: tuple[tuple[Protocol, int], ...]
     local_tasks: tuple[TaskAddress, ...]
     clients: dict[str, DnsClient]
 
@@ -153,6 +154,7 @@ class _Making:
         self._host_ports: list[HostPort] = []
         self._loopback_ports: list[HostPort] = []
         self._process_ports: list[tuple[Protocol, int]] = []
+        self._awaited_ports: list[tuple[Protocol, int]] = []
         self._local_tasks: list[TaskAddress] = []
         self._askers: dict[str, DnsClient] = {}
 
@@ -201,7 +203,9 @@ class _Making:
     ) -> None:
         if not task.number:
             open_ = [(port.protocol, port.host) for port in task.ports if not port.address]
-            self._process_ports.extend(open_)
+            # Only a task that runs has passed the test that no other program has its ports.
+            is_running = task.state in (TaskState.RUNNING, TaskState.STOPPING)
+            (self._process_ports if is_running else self._awaited_ports).extend(open_)
             return
         self._local_tasks.append(TaskAddress(address, networks, task.id))
         for port in task.ports:
@@ -282,6 +286,7 @@ class _Making:
             host_ports=tuple(self._host_ports),
             loopback_ports=tuple(self._loopback_ports),
             process_ports=tuple(self._process_ports),
+            awaited_ports=tuple(self._awaited_ports),
             local_tasks=tuple(self._local_tasks),
             clients=self._askers,
         )

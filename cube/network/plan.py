@@ -91,6 +91,7 @@ class Planner:
             outside_nodes=_outside_nodes(state.nodes.values()),
             loopback_ports=tuple([port for part in parts for port in part.loopback_ports]),
             process_ports=tuple(sorted([port for part in parts for port in part.process_ports])),
+            awaited_ports=tuple(sorted([port for part in parts for port in part.awaited_ports])),
             local_tasks=tuple([task for part in parts for task in part.local_tasks]),
             clients=clients,
         )

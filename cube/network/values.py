@@ -135,6 +135,8 @@ class NodeNetwork(msgspec.Struct, frozen=True, kw_only=True):
     loopback_ports: tuple[HostPort, ...] = ()  # for this host's own programs alone
     # Host ports of this node's processes: at the gateway's address, tasks of all nodes may reach them.
     process_ports: tuple[tuple[Protocol, int], ...] = ()
+    # Host ports of such tasks that do not run at present. Another program may have them.
+    awaited_ports: tuple[tuple[Protocol, int], ...] = ()
     local_tasks: tuple[TaskAddress, ...] = ()
     clients: dict[str, DnsClient] = {}
 

@@ -43,6 +43,10 @@ class PortHolder(Protocol):
         """
         ...
 
+    def is_used_elsewhere(self, port: Port) -> bool:
+        """Return whether a program has the port at one address that is not the node's own."""
+        ...
+
     async def user_of(self, host: str, port: int, protocol: PortProtocol) -> str:
         """As cube.ports.host_ports.HostPorts has it."""
         ...
@@ -175,12 +179,19 @@ class NetworkLoop:
         """Where sshd has port 22, a rule for it would lock people out: it is left out."""
         ports = {(one.protocol, one.port) for one in wanted.published}
         ports |= {(one.protocol, one.port) for one in wanted.host_ports}
-        ports -= set(wanted.process_ports)  # a task of ours listens there itself
+        shared = ports.intersection(wanted.process_ports)  # a task of ours listens there itself
+        awaited = ports.intersection(
+            wanted.awaited_ports
+        )  # holding them would fail the task's start
+        ports -= shared | awaited
         loopback: dict[Port, frozenset[str]] = {}
         for one in wanted.loopback_ports:
             if (key := (one.protocol, one.port)) not in ports:
                 loopback[key] = loopback.get(key, frozenset()) | {one.address}
         taken = self._holder.hold(frozenset(ports | loopback.keys()), loopback)
+        # The task's port was tested at the node's address, but a rule takes it at every address.
+        taken |= {port for port in shared if self._holder.is_used_elsewhere(port)}
+        taken |= {port for port in sorted(awaited) if await self._program_at(port)}
         if taken != self.ports_taken.keys():
             for protocol, port in sorted(taken - self.ports_taken.keys()):
                 _log.warning("port_taken protocol=%s port=%d: not published here", protocol, port)

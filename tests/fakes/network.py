@@ -108,6 +108,9 @@ class FakePorts:
     async def user_of(self, host: str, port: int, protocol: Protocol) -> str:
         return self.taken.get(port, "")
 
+    def is_used_elsewhere(self, port: tuple[Protocol, int]) -> bool:
+        return port[1] in self.taken
+
     def hold(
         self,
         wanted: frozenset[tuple[Protocol, int]],

@@ -94,3 +94,27 @@ def test_the_port_of_names_is_left_to_the_hosts_own_resolver() -> None:
         theirs.bind(("127.0.0.53", 0))
         wanted = frozenset({(Protocol.UDP, theirs.getsockname()[1])})
         assert HeldPorts(HERE, names_port=theirs.getsockname()[1]).hold(wanted) == wanted
+
+
+@pytest.mark.parametrize("at_loopback", [False, True])
+def test_tunnel_port_is_refused_before_the_tunnel_exists(at_loopback: bool) -> None:
+    """After a reboot ports are held first, and a tunnel without its port fails every update."""
+    [port] = free_ports(1)
+    wanted = frozenset({(Protocol.UDP, port)})
+    held = HeldPorts(tunnel_ports=(port,))
+    addresses = dict.fromkeys(wanted, frozenset({HERE})) if at_loopback else None
+    assert held.hold(wanted, addresses) == wanted
+    assert not held.port_free(HERE, port, Protocol.UDP)
+    assert held.port_free(HERE, port, Protocol.TCP)
+    with socket.socket(type=socket.SOCK_DGRAM) as tunnel:
+        tunnel.bind((HERE, port))
+
+
+@pytest.mark.parametrize(
+    ("listener", "is_used"), [("127.0.0.53", True), (HERE, False), ("0.0.0.0", False)]
+)
+def test_listener_at_another_address_than_the_nodes_is_found(listener: str, is_used: bool) -> None:
+    [port] = free_ports(1)
+    target = "127.0.0.53" if listener == "0.0.0.0" else listener  # connections must not count
+    with socket.create_server((listener, port)), socket.create_connection((target, port)):
+        assert HeldPorts(HERE).is_used_elsewhere((Protocol.TCP, port)) is is_used

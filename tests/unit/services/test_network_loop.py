@@ -248,3 +248,25 @@ def test_loopback_port_is_held_at_the_address_of_its_rule(asked: str, held: str)
         assert world.ports.at_loopback == {(Protocol.TCP, 53): frozenset({held})}
 
     run_virtual(main())
+
+
+@pytest.mark.parametrize("state", ["scheduled", "preparing", "starting", "running"])
+def test_old_task_with_the_host_port_does_not_hide_another_program(state: str) -> None:
+    """The old task stays during the rollout. It can run if the program listens at loopback only."""
+
+    async def main() -> None:
+        machine = networked("a")
+        decoy = group(ports={"ssh": PortSpec(host=22)})
+        thief = container(ports={"ssh": PortSpec(22, publish=22)})
+        machine.submit(job("front", {"decoy": decoy}))
+        machine.run("front", "decoy", "a", state=state)
+        machine.submit(job("front", {"thief": thief}))
+        machine.run("front", "thief", "a")
+        world = World(machine)
+        world.ports.taken = {22: "sshd (pid 812)"}
+        await standing(world)
+        assert world.host.applied[-1].published == ()
+        assert bool(world.host.applied[-1].process_ports) is (state == "running")
+        assert world.loop.ports_taken == {(Protocol.TCP, 22): "sshd"}
+
+    run_virtual(main())
