@@ -375,6 +375,31 @@ async def test_application_does_not_replace_an_image_that_was_built_on_the_node(
     assert (await said(rig, asking(rig, image)))[1] == "operator's"
 
 
+async def test_application_with_access_to_the_nodes_image_does_not_move_its_tag(
+    rig: DockerRig, store: Registry
+) -> None:
+    image = f"{store.address}/app:1"
+    reviewed = store.push("app", "1", "reviewed")
+    rig.client.pull(image)
+    await rig.driver.prepare(of_app(rig, "shop", f"{image}@{reviewed}"))
+    digest = store.push("app", "1", "planted")
+    assert await said(rig, of_app(rig, "shop", image, pull="always")) == (digest, "planted")
+    assert (await said(rig, asking(rig, image, pull="never")))[1] == "reviewed"
+
+
+async def test_application_does_not_create_a_tag_that_other_jobs_run(
+    rig: DockerRig, store: Registry
+) -> None:
+    image = f"{store.address}/app:1"
+    for content, pull in (("one", "missing"), ("two", "always")):
+        digest = store.push("app", "1", content)
+        assert await said(rig, of_app(rig, "shop", image, pull=pull)) == (digest, content)
+    store.push("app", "1", "three")
+    assert await said(rig, of_app(rig, "shop", image)) == (digest, "two")
+    with pytest.raises(DriverFailed, match="is not on this node"):
+        await rig.driver.prepare(asking(rig, image, pull="never"))
+
+
 async def test_application_restarts_its_image_while_the_registry_is_down(rig: DockerRig) -> None:
     with registry() as store:
         image, digest = f"{store.address}/app:1", store.push("app", "1", "one")

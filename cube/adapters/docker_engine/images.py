@@ -15,6 +15,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import hashlib
 import json
 import logging
 import re
@@ -152,27 +153,27 @@ class Images:
         if not launch.must_prove_access or self._source_of(image, digest):
             return await self._ensure(launch)
         reference = pinned(image, digest)
-        found = await self._find(reference)
-        is_proved = found is not None and await self._has_proof(launch.app, found.digest)
-        if found is not None and is_proved and (digest or policy != "always"):
-            return found.digest
+        record = _proof(launch.app, digest) if digest else _tag_record(launch.app, image)
+        if digest or policy != "always":
+            proved = await self._proved_digests(launch.app, record)
+            for known in [digest] if digest and proved else proved:
+                if await self._find(pinned(image, known)):
+                    return known
         shown = await self._prove_access(launch, reference)
-        if found is not None and not is_proved:
-            # Other jobs may run the image that has this tag now, so the tag must not move.
-            launch = msgspec.structs.replace(launch, image_digest=shown)
-        digest = await self._ensure(launch)
-        if digest != shown:  # the tag has changed meanwhile
-            digest = await self._ensure(msgspec.structs.replace(launch, image_digest=shown))
-        if digest and (found := await self._find(pinned(image, digest))):
-            await self._tag(found.name, _proof(launch.app, digest))
-        return digest
+        # Other jobs run the node's tags, so a pull by digest neither creates nor moves one.
+        await self._ensure(msgspec.structs.replace(launch, image_digest=shown))
+        if found := await self._find(pinned(image, shown)):
+            await self._tag(found.name, _proof(launch.app, shown))
+            if not digest:
+                await self._tag(found.name, record)
+        return shown
 
-    async def _has_proof(self, app: str, digest: str) -> bool:
-        """Return whether a registry has shown the image with this digest to the application."""
-        if not digest:
-            return False
-        inspect = partial(image_store.inspect, reference=_proof(app, digest))
-        return await self._engine.call(inspect) is not None
+    async def _proved_digests(self, app: str, name: str) -> list[str]:
+        """Return the digests under which a registry has shown the named image to the application."""
+        inspected = await self._engine.call(partial(image_store.inspect, reference=name))
+        names = image_store.names_of(inspected or {})
+        digests = (f"sha256:{one.rpartition(':')[2]}" for one in names)
+        return [one for one in digests if is_digest(one) and _proof(app, one) in names]
 
     async def _prove_access(self, launch: Launch, reference: str) -> str:
         """Return the digest that the registry shows to the job's own login. Raises DriverFailed.
@@ -399,6 +400,11 @@ def _by_tag(launch: Launch, policy: str) -> Launch:
 def _proof(app: str, digest: str) -> str:
     """Return the tag that records that the application may have the image with this digest."""
     return f"{PROOFS}/{app}:{digest.partition(':')[2]}"
+
+
+def _tag_record(app: str, image: str) -> str:
+    """Return the tag that records which image this name last meant to the application."""
+    return f"{PROOFS}/{app}:tag-{hashlib.sha256(canonical(image).encode()).hexdigest()}"
 
 
 def _digest_among(repo_digests: Iterable[str], reference: str) -> str:
