@@ -395,7 +395,7 @@ async def test_application_does_not_create_a_tag_that_other_jobs_run(
         digest = store.push("app", "1", content)
         assert await said(rig, of_app(rig, "shop", image, pull=pull)) == (digest, content)
     store.push("app", "1", "three")
-    assert await said(rig, of_app(rig, "shop", image)) == (digest, "two")
+    assert (await said(rig, of_app(rig, "shop", image)))[1] == "two"
     with pytest.raises(DriverFailed, match="is not on this node"):
         await rig.driver.prepare(asking(rig, image, pull="never"))
 

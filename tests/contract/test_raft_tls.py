@@ -371,3 +371,16 @@ async def test_who_proves_nothing_any_more_is_turned_out_and_the_others_stay(
     assert await is_refused(cluster, member, {"node": "thief", "sender": "127.0.0.1:1"})
     await leader.propose(b"y", PROPOSE_MS)
     assert await cluster.agree() == [b"x", b"y"]
+
+
+async def test_recheck_writes_the_commit_index_without_the_timer(
+    cluster: RealCluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Otherwise a crash would undo a removal, and the restarted member would admit the removed node."""
+    leader = await cluster.found(3)
+    journal = node_of(cluster, 0).journal
+    monkeypatch.setattr(type(journal), "onOneSecondTimer", lambda _: None)
+    await leader.propose(b"removal", PROPOSE_MS)
+    committed = journal.getRaftCommitIndex()
+    recheck(cluster)
+    await until(lambda: journal._commit_index_written >= committed and not journal._buffer)

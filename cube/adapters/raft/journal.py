@@ -128,6 +128,11 @@ class FileJournal:
     def getVotedForNodeId(self) -> str | None:  # noqa: N802
         return self._vote
 
+    def note_commit_index(self) -> None:
+        """Include the commit index in the next sync."""
+        if not self.fault and self._commit_index != self._commit_index_written:
+            self._buffer.append(self._hard_record())
+
     def onOneSecondTimer(self) -> None:  # noqa: N802
         """Notes the commit index, which speeds up the next start. If it has not changed, an empty batch
         proves that the last one was synced."""

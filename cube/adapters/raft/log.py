@@ -278,6 +278,8 @@ class PySyncObjLog:
     def recheck_peers(self) -> None:
         """Soon closes connections to nodes that were removed or now have another address. Call it on the
         loop that called start(), whenever that may have changed."""
+        # A restart applies the log only up to the noted index, and would admit those nodes again.
+        self._thread.call(lambda node: node.journal.note_commit_index())
         self._thread.call(lambda node: node.transport.recheck_peers())
 
     async def compact(self) -> None:
