@@ -27,12 +27,12 @@ from aiohttp import web
 ROOT = Path(__file__).resolve().parent.parent
 sys.path.insert(0, str(ROOT))
 
-from cube.adapters.raft import PySyncObjLog, RaftSettings  # noqa: E402
 from cube.adapters.trust import tls  # noqa: E402
 from cube.adapters.trust.authority import issue, make_ca, make_key, make_request  # noqa: E402
 from cube.model.errors import CubeError  # noqa: E402
 from cube.model.ids import ClusterId, NodeId  # noqa: E402
 from cube.model.trust import CertificateIdentity, NodeRole  # noqa: E402
+from cube.raft import PySyncObjLog, RaftSettings  # noqa: E402
 
 SIZE = 3
 OPERATION_BYTES = 200
@@ -78,7 +78,7 @@ class Replica:
 
 
 class MemberTls(tls.NodeTls):
-    """cube.adapters.raft.PeerTls of a cluster in which every node may have every address."""
+    """cube.raft.PeerTls of a cluster in which every node may have every address."""
 
     def __init__(self, directory: Path, node_id: str) -> None:
         super().__init__(directory, CLUSTER)

@@ -7,12 +7,12 @@ import itertools
 from collections.abc import Iterable
 from typing import Any
 
+from cube.jobfile.read import parse_tree
 from cube.model import commands as c
 from cube.model.audit import AuditNote
 from cube.model.cluster import ClusterState, NodeFacts
 from cube.model.codec import encode_command
 from cube.model.ids import ClusterId, CommandId, JobId, NodeId, TaskId
-from cube.model.jobfile.read import parse_tree
 from cube.model.launch import DriverInfo
 from cube.model.levels import LEVEL
 from cube.model.lifecycle import Health, TaskState

@@ -6,13 +6,13 @@ from pathlib import Path
 
 import msgspec
 
-from cube.adapters.raft.commands import encode_members, stamped, unstamped
-from cube.adapters.raft.directory import MemberFile, write_member
-from cube.adapters.raft.journal import FileJournal
 from cube.model import commands as c
 from cube.model.codec import encode_command
 from cube.model.ids import ClusterId, CommandId, JobId, NodeId
 from cube.model.trust import NodeKeys
+from cube.raft.commands import encode_members, stamped, unstamped
+from cube.raft.directory import MemberFile, write_member
+from cube.raft.storage.journal import FileJournal
 from cube.services.joining.record import NodeRecord
 from tests.builders import START_MS, facts, job_spec
 

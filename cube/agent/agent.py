@@ -13,7 +13,6 @@ from contextlib import AsyncExitStack
 
 from cube.adapters import entropy
 from cube.adapters.http_peers import HttpPeers
-from cube.adapters.raft.log import PySyncObjLog
 from cube.agent.base import Base
 from cube.agent.beating import standing
 from cube.agent.diagnosis import diagnose
@@ -40,6 +39,7 @@ from cube.config import Config
 from cube.model.ids import ClusterId
 from cube.model.trust import JoinToken
 from cube.ports.driver import Driver
+from cube.raft.log import PySyncObjLog
 from cube.services.joining.record import NodeRecord
 from cube.services.peers import PeerDesk
 

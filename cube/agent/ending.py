@@ -5,10 +5,10 @@ from __future__ import annotations
 import logging
 import os
 
-from cube.adapters.raft.log import end_process
-from cube.adapters.raft.replication import EntriesLost
 from cube.agent.logs import complain
 from cube.model.errors import TooOld, Unavailable
+from cube.raft.log import end_process
+from cube.raft.replication import EntriesLost
 
 EXIT_FAILED = 1
 EXIT_USAGE = 2

@@ -10,8 +10,6 @@ from collections.abc import Callable
 import msgspec
 
 from cube.adapters import entropy
-from cube.adapters.raft.directory import MEMBER
-from cube.adapters.raft.offline import read_contents
 from cube.agent.base import Base
 from cube.agent.ending import Ended, copied
 from cube.agent.first_certificate import FirstCertificate
@@ -28,6 +26,8 @@ from cube.model.network import NetworkSettings
 from cube.model.trust import JoinToken
 from cube.ports.cluster import BootstrapView
 from cube.ports.remote import RemoteNodes
+from cube.raft.directory import MEMBER
+from cube.raft.offline import read_contents
 from cube.services.joining.bootstrap import forget_pending_trust, pending_trust
 from cube.services.joining.join import Joiner
 from cube.services.joining.record import NodeRecord

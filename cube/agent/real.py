@@ -15,8 +15,6 @@ from cube.adapters.backup_files import BackupFiles
 from cube.adapters.prober import SocketProber
 from cube.adapters.process.lease import FILE as LEASE_FILE
 from cube.adapters.process.lease import read_lease, write_lease
-from cube.adapters.raft.log import PySyncObjLog
-from cube.adapters.raft.settings import RaftSettings
 from cube.adapters.trust.gossip_seal import AesSeal
 from cube.adapters.trust.tickets import Ed25519Tickets
 from cube.adapters.udp import UdpDatagrams
@@ -30,6 +28,8 @@ from cube.model.addresses import join_address
 from cube.model.ids import ClusterId
 from cube.ports.driver import Driver
 from cube.ports.remote import RemoteNodes
+from cube.raft.log import PySyncObjLog
+from cube.raft.settings import RaftSettings
 from cube.services.joining.record import NodeRecord
 from cube.services.leader_clock import LeaderClock
 from cube.services.member_addresses import MemberAddresses

@@ -15,14 +15,6 @@ import msgspec
 
 from cube.adapters import entropy
 from cube.adapters.file_disk import FileDisk
-from cube.adapters.raft.offline import (
-    TERM_LEAP,
-    Contents,
-    LoggedEntry,
-    Order,
-    give_order,
-    read_contents,
-)
 from cube.adapters.system_clock import SystemClock
 from cube.model.addresses import join_address, split_address
 from cube.model.cluster import ClusterState, Node
@@ -38,6 +30,14 @@ from cube.model.commands import (
 )
 from cube.model.ids import CommandId, NodeId
 from cube.model.lifecycle import NodeStatus
+from cube.raft.offline import (
+    TERM_LEAP,
+    Contents,
+    LoggedEntry,
+    Order,
+    give_order,
+    read_contents,
+)
 from cube.services.joining.record import RECORD, read_record, write_record
 from cube.services.state_feed import StateFeed
 

@@ -19,7 +19,6 @@ from cube.adapters.backup_files import (
     read_state,
 )
 from cube.adapters.file_disk import FileDisk, sync_path, write_atomically
-from cube.adapters.raft.offline import TERM_LEAP, make_member
 from cube.adapters.system_clock import SystemClock
 from cube.adapters.trust.authority import X509Certificates
 from cube.adapters.trust.envelope import open_envelope
@@ -43,6 +42,7 @@ from cube.model.trust import (
     format_api_token,
     secret_hash,
 )
+from cube.raft.offline import TERM_LEAP, make_member
 from cube.services.joining.bootstrap import make_api_token
 from cube.services.joining.certificates import CA, CA_KEY_PURPOSE, CERTIFICATE, KEY
 from cube.services.joining.keyring import KEYS, cluster_gossip_keys, open_sealed

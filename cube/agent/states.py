@@ -6,7 +6,6 @@ import functools
 
 import cube
 from cube.adapters.file_disk import write_atomically
-from cube.adapters.raft.log import PySyncObjLog
 from cube.agent.base import Base
 from cube.agent.node import Node
 from cube.api.handlers.raft_snapshot import encoded
@@ -14,6 +13,7 @@ from cube.model.cluster import ClusterState
 from cube.model.errors import Unavailable
 from cube.model.savedstate import encode_head
 from cube.ports.remote import RemoteNodes
+from cube.raft.log import PySyncObjLog
 from cube.scheduler.replicas import KEPT_FILE
 from cube.services.state_digests import StateDigests
 from cube.services.state_repair import StateRepair, Surroundings

@@ -155,7 +155,7 @@ class NodeTrust:
         except Unavailable as error:
             return str(error)
 
-    # What Raft asks (cube.adapters.raft.peer_tls.PeerTls), on its own thread
+    # What Raft asks (cube.raft.transport.peer_tls.PeerTls), on its own thread
 
     @property
     def server(self) -> ssl.SSLContext:

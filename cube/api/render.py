@@ -11,10 +11,10 @@ from collections.abc import Collection, Mapping, Sequence
 import msgspec
 
 from cube.api.slots import JobSummary
+from cube.jobfile.render import render as render_spec
 from cube.model.cluster import ClusterState, Job, JobVersion, Node
 from cube.model.cronrun import RUNS_ACTIVE_MAX, RUNS_KEPT, Run
 from cube.model.explain import Explanation, Reason
-from cube.model.jobfile.render import render as render_spec
 from cube.model.network import NetworkSettings, node_network
 from cube.model.resources import NOTHING, Resources
 from cube.model.restarts import restarting

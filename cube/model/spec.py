@@ -1,7 +1,7 @@
 """What a user asked for. The system never rewrites a spec; a change is a new version of the job.
 
 These are the job file's tables with every default filled in and every unit an integer
-(docs/job-file.md). cube.model.jobfile.read turns trees into them and back.
+(docs/job-file.md). cube.jobfile.read turns trees into them and back.
 Mappings are plain dicts for the codec's sake and are never written to after parsing.
 """
 

@@ -202,7 +202,7 @@ class Log(Protocol):
         ...
 
 
-ENTRY_BYTES_MAX = 1 << 20  # 1 MiB: one append batch (cube/adapters/raft/settings.py)
+ENTRY_BYTES_MAX = 1 << 20  # 1 MiB: one append batch (cube/raft/settings.py)
 # Nodes without a vote that a cluster is made for: each holds two idle connections to the leader.
 LEARNERS_MAX = 200
 # Members that wait for this one's answers at once: beyond it they ask another voter.

@@ -155,9 +155,9 @@ class _Search:
 
     def _change(self, group: GroupSpec, told: str, size: int) -> Iterator[Remedy]:
         """The job with this group, if a job file may say so."""
+        from cube.jobfile.read import parse_tree
+        from cube.jobfile.render import render
         from cube.model.errors import BadConfig
-        from cube.model.jobfile.read import parse_tree
-        from cube.model.jobfile.render import render
 
         groups = {**self.job.spec.groups, self.request.group: group}
         spec = msgspec.structs.replace(self.job.spec, groups=groups)

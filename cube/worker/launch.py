@@ -7,10 +7,10 @@ from types import MappingProxyType
 
 import msgspec
 
+from cube.jobfile.stored import DIRECTORY, VARIABLE
 from cube.model.addresses import join_address
 from cube.model.apps import NODE_IMAGES, App, NameKind, owner_of
 from cube.model.ids import ClusterId, NodeId
-from cube.model.jobfile.stored import DIRECTORY, VARIABLE
 from cube.model.launch import (
     Launch,
     LaunchFile,

@@ -21,7 +21,6 @@ import psutil
 from bench_raft import MemberTls
 
 from cube.adapters import entropy
-from cube.adapters.raft import PySyncObjLog, RaftSettings
 from cube.adapters.system_clock import SystemClock
 from cube.agent.garbage import keep_collections_short
 from cube.model import commands as c
@@ -29,6 +28,7 @@ from cube.model.errors import OutcomeUnknown, Unavailable
 from cube.model.events import TaskEvent
 from cube.model.ids import NodeId, TaskId
 from cube.model.lifecycle import TaskState
+from cube.raft import PySyncObjLog, RaftSettings
 from cube.services.leader_clock import LeaderClock
 from cube.services.proposer import Proposer
 from cube.services.state_feed import StateFeed

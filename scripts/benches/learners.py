@@ -24,13 +24,13 @@ import msgspec
 from aiohttp import web
 
 from cube.adapters.http_peers import HttpPeers
-from cube.adapters.raft import PySyncObjLog, RaftSettings
 from cube.adapters.system_clock import SystemClock
 from cube.api.app import make_app
 from cube.api.call import Api
 from cube.model.cluster import Node
 from cube.model.ids import NodeId
 from cube.ports.cluster import LogRequest
+from cube.raft import PySyncObjLog, RaftSettings
 from cube.services.heartbeats import Heartbeats, Leases
 from cube.services.log_follower import LogFollower
 from cube.services.state_feed import StateFeed

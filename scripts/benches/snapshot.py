@@ -26,13 +26,14 @@ import immutables
 import msgspec
 from bench_raft import summary
 
-from cube.adapters.raft import PySyncObjLog, RaftSettings, journal
-from cube.adapters.raft.node import RaftNode
 from cube.agent.garbage import keep_collections_short
 from cube.model.cluster import ClusterState
 from cube.model.ids import TaskId
 from cube.model.task import Task
 from cube.ports.log import RaftRole
+from cube.raft import PySyncObjLog, RaftSettings
+from cube.raft.node import RaftNode
+from cube.raft.storage import journal
 from cube.services.state_digests import pause
 from cube.services.state_feed import StateFeed
 from cube.services.switch_interval import use_short_switch_interval

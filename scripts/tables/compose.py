@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from cube.model.compose.keys import SECTIONS, Support
+from cube.compose.keys import SECTIONS, Support
 
 
 def reference() -> str:

@@ -7,8 +7,8 @@ from collections.abc import Iterable
 
 from tables.kinds import type_of
 
-from cube.model.jobfile.facts import REQUIRED, default_of
-from cube.model.jobfile.reference import SECTIONS, Key, Section
+from cube.jobfile.facts import REQUIRED, default_of
+from cube.jobfile.reference import SECTIONS, Key, Section
 
 NOTHING = "–"
 # By the table's path: its heading, and a part of a job file, or a whole one.

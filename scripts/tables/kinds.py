@@ -6,9 +6,9 @@ import copy
 import re
 from collections.abc import Callable, Sequence
 
+from cube.jobfile.facts import Tree, jobs_with, named, table_at
+from cube.jobfile.read import parse_tree
 from cube.model.errors import BadConfig, ConfigError
-from cube.model.jobfile.facts import Tree, jobs_with, named, table_at
-from cube.model.jobfile.read import parse_tree
 
 _OF_NO_TYPE: list[object] = [[]]
 _NO_WORD = "zzz"

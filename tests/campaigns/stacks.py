@@ -22,8 +22,8 @@ import msgspec
 
 from cube.cli.exits import CommandError
 from cube.cli.files.compose import read_compose
+from cube.compose.yamltext import yaml_tree
 from cube.model.allowed import ALLOW_WORDS, asks
-from cube.model.compose.yamltext import yaml_tree
 from cube.model.spec import JobSpec, Protocol
 from tests.campaigns.implied import Connection, connections, listening
 from tests.campaigns.standins import StandIns

@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from cube.model.compose.project import Composed, parse_compose
-from cube.model.compose.surroundings import Surroundings
+from cube.compose.project import Composed, parse_compose
+from cube.compose.surroundings import Surroundings
 from tests.campaigns.implied import Connection, connections, listening
 
 FILE = b"""

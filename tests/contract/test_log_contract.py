@@ -8,9 +8,9 @@ from pathlib import Path
 
 import pytest
 
-from cube.adapters.raft import RaftSettings
 from cube.model.errors import OutcomeUnknown, Unavailable
 from cube.ports.log import ENTRY_BYTES_MAX, Committed, LogStatus, LogStopped, RaftRole
+from cube.raft import RaftSettings
 from tests.raft_support import (
     PROPOSE_MS,
     Cluster,

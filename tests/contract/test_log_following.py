@@ -10,18 +10,18 @@ from pathlib import Path
 import msgspec
 import pytest
 
-from cube.adapters.raft import PySyncObjLog, RaftSettings, feeding
-from cube.adapters.raft.feeding import (
+from cube.model.errors import BadPacket, Unavailable
+from cube.ports.log import ENTRY_BYTES_MAX, FEED_BYTES_MAX, FOLLOWERS_MAX, LogPosition, RaftRole
+from cube.raft import PySyncObjLog, RaftSettings, feeding
+from cube.raft.feeding import (
     ANSWER_ENTRIES_MAX,
     Entries,
     Office,
     Piece,
     decode_answer,
 )
-from cube.adapters.raft.library import Peer
-from cube.adapters.raft.node import RaftNode
-from cube.model.errors import BadPacket, Unavailable
-from cube.ports.log import ENTRY_BYTES_MAX, FEED_BYTES_MAX, FOLLOWERS_MAX, LogPosition, RaftRole
+from cube.raft.library import Peer
+from cube.raft.node import RaftNode
 from tests.raft_support import PROPOSE_MS, RealCluster, propose_surely
 from tests.waiting import until
 
@@ -146,7 +146,7 @@ async def test_it_goes_to_another_voter_when_the_disk_of_its_own_fails(
 async def test_a_snapshot_in_many_pieces_then_entries_and_a_restart(
     cluster: RealCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("cube.adapters.raft.snapshots.PIECE_BYTES", 1_000)
+    monkeypatch.setattr("cube.raft.storage.snapshots.PIECE_BYTES", 1_000)
     leader = await cluster.found(3)
     for number in range(300):
         await leader.propose(b"%d" % number, PROPOSE_MS)
@@ -170,7 +170,7 @@ async def test_a_snapshot_in_many_pieces_then_entries_and_a_restart(
 async def test_a_snapshot_that_is_replaced_while_it_is_fetched_is_fetched_whole(
     cluster: RealCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("cube.adapters.raft.snapshots.PIECE_BYTES", 200)
+    monkeypatch.setattr("cube.raft.storage.snapshots.PIECE_BYTES", 200)
     leader = await cluster.found(1)
     assert isinstance(leader, PySyncObjLog)
 

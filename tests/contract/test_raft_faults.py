@@ -14,13 +14,14 @@ from typing import Any
 
 import pytest
 
-from cube.adapters.raft import PySyncObjLog, RaftSettings, wire
-from cube.adapters.raft.commands import stamped, unstamped
-from cube.adapters.raft.journal import FileJournal
-from cube.adapters.raft.node import RaftNode
-from cube.adapters.raft.settings import LEADER_FALLBACK_MS
 from cube.model.errors import BadConfig, BadPacket, OutcomeUnknown, Unavailable
 from cube.ports.log import Committed, RaftRole
+from cube.raft import PySyncObjLog, RaftSettings
+from cube.raft.commands import stamped, unstamped
+from cube.raft.node import RaftNode
+from cube.raft.settings import LEADER_FALLBACK_MS
+from cube.raft.storage.journal import FileJournal
+from cube.raft.transport import wire
 from tests.ports import free_port
 from tests.raft_support import PROPOSE_MS, ListReplica, RealCluster, propose_surely
 from tests.waiting import until

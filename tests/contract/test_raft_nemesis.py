@@ -14,8 +14,8 @@ from pathlib import Path
 
 import pytest
 
-from cube.adapters.raft import PySyncObjLog, RaftSettings
 from cube.model.errors import CubeError, OutcomeUnknown, Unavailable
+from cube.raft import PySyncObjLog, RaftSettings
 from tests.raft_support import RealCluster
 from tests.waiting import until
 

@@ -11,15 +11,16 @@ from pathlib import Path
 
 import pytest
 
-from cube.adapters.raft import PySyncObjLog, RaftSettings, wire
-from cube.adapters.raft.links import Link
-from cube.adapters.raft.node import RaftNode
-from cube.adapters.raft.streams import TlsStream
-from cube.adapters.raft.transport import STRANGERS_MAX
 from cube.adapters.trust.tls import NodeTls, ca_only_context, unverified_context
 from cube.model.errors import BadConfig, Unavailable
 from cube.model.ids import ClusterId, NodeId
 from cube.ports.log import RaftRole
+from cube.raft import PySyncObjLog, RaftSettings
+from cube.raft.node import RaftNode
+from cube.raft.transport import wire
+from cube.raft.transport.links import Link
+from cube.raft.transport.streams import TlsStream
+from cube.raft.transport.transport import STRANGERS_MAX
 from tests.ports import free_port
 from tests.raft_support import PROPOSE_MS, ListReplica, RealCluster, propose_surely
 from tests.raft_tls import Authority, MemberTls

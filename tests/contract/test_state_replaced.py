@@ -8,10 +8,10 @@ from pathlib import Path
 import aiohttp
 import msgspec
 
-from cube.adapters.raft.snapshots import read_snapshot
 from cube.agent.agent import Agent
 from cube.model import commands as c
 from cube.model.savedstate import read_whole
+from cube.raft.storage.snapshots import read_snapshot
 from cube.scheduler.replicas import KEPT_FILE
 from cube.statemachine import snapshot
 from tests.contract.test_agent_addresses import READY_S, running

@@ -5,11 +5,11 @@ from __future__ import annotations
 
 import random
 
+from cube.jobfile.read import parse_tree
 from cube.model import commands as c
 from cube.model.cluster import ClusterState
 from cube.model.dryrun import DryRun
 from cube.model.explain import Explanation
-from cube.model.jobfile.read import parse_tree
 from cube.model.launch import DriverInfo
 from cube.model.lifecycle import Desired, Health, NodeStatus, TaskState
 from cube.model.resources import Resources

@@ -10,13 +10,13 @@ from typing import Any
 import msgspec
 import yaml
 
+from cube.compose.assemble import ComposeFile
+from cube.compose.project import Composed, parse_project
+from cube.compose.surroundings import LocalFile, LocalFiles, Surroundings
 from cube.config import build
 from cube.config.load import SECTIONS
-from cube.model.compose.assemble import ComposeFile
-from cube.model.compose.project import Composed, parse_project
-from cube.model.compose.surroundings import LocalFile, LocalFiles, Surroundings
+from cube.jobfile.read import parse_tree
 from cube.model.errors import BadConfig
-from cube.model.jobfile.read import parse_tree
 from tests.documented.pages import Block
 
 JOB_KEYS = frozenset({"name", "type", "priority", "meta", "cron", "groups"})

@@ -8,9 +8,9 @@ from pathlib import Path
 
 import pytest
 
-from cube.adapters.raft.offline import read_contents
 from cube.agent.cleanup import end_tasks_now
 from cube.config import load
+from cube.raft.offline import read_contents
 from cube.statemachine import snapshot
 from tests.e2e.harness import Node, TestCluster, same, wait_for
 

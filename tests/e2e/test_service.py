@@ -19,7 +19,7 @@ from tests.ports import free_ports
 FREEZING = """
 import signal, time
 def freeze(*_):
-    from cube.adapters.raft.node import RaftNode
+    from cube.raft.node import RaftNode
     RaftNode.turn = lambda self: time.sleep(1_000)
 signal.signal(signal.SIGUSR1, freeze)
 """

@@ -8,15 +8,15 @@ from typing import Any
 import hypothesis.strategies as st
 from hypothesis import HealthCheck, given, settings
 
-from cube.model.compose.assemble import ComposeFile
-from cube.model.compose.keys import SECTIONS
-from cube.model.compose.project import Composed, FilesWanted, parse_project
-from cube.model.compose.surroundings import Surroundings
-from cube.model.compose.yamltext import yaml_tree
+from cube.compose.assemble import ComposeFile
+from cube.compose.keys import SECTIONS
+from cube.compose.project import Composed, FilesWanted, parse_project
+from cube.compose.surroundings import Surroundings
+from cube.compose.yamltext import yaml_tree
+from cube.jobfile.read import parse_toml, parse_tree
+from cube.jobfile.render import render
+from cube.jobfile.toml import job_toml
 from cube.model.errors import BadConfig
-from cube.model.jobfile.read import parse_toml, parse_tree
-from cube.model.jobfile.render import render
-from cube.model.jobfile.toml import job_toml
 from tests.examples import examples
 
 FILES = sorted((Path(__file__).parents[1] / "unit" / "compose" / "files").glob("*.yaml"))

@@ -9,11 +9,11 @@ import hypothesis.strategies as st
 import msgspec
 from hypothesis import HealthCheck, given, settings
 
+from cube.jobfile.one_task import book_task
+from cube.jobfile.read import parse_json, parse_toml, parse_tree
+from cube.jobfile.render import diff, render
+from cube.jobfile.toml import job_toml
 from cube.model.errors import BadConfig, ConfigError
-from cube.model.jobfile.one_task import book_task
-from cube.model.jobfile.read import parse_json, parse_toml, parse_tree
-from cube.model.jobfile.render import diff, render
-from cube.model.jobfile.toml import job_toml
 from cube.model.spec import (
     CheckType,
     JobSpec,

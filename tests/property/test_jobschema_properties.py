@@ -7,10 +7,10 @@ from typing import Any
 import jsonschema_rs
 from hypothesis import given, settings
 
+from cube.jobfile.read import parse_tree
+from cube.jobfile.render import render
+from cube.jobfile.schema import job_schema
 from cube.model.errors import BadConfig
-from cube.model.jobfile.read import parse_tree
-from cube.model.jobfile.render import render
-from cube.model.jobfile.schema import job_schema
 from tests.examples import examples
 from tests.property.test_jobfile_properties import jobs
 

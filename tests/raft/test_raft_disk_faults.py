@@ -13,11 +13,12 @@ from typing import Any
 
 import pytest
 
-from cube.adapters.raft import PySyncObjLog, RaftSettings, applying, snapshots
-from cube.adapters.raft import journal as journal_module
-from cube.adapters.raft.node import RaftNode
 from cube.model.errors import Unavailable
 from cube.ports.log import RaftRole
+from cube.raft import PySyncObjLog, RaftSettings, applying
+from cube.raft.node import RaftNode
+from cube.raft.storage import journal as journal_module
+from cube.raft.storage import snapshots
 from tests.raft.disks import Disk, directory_for_disks, why_unavailable
 from tests.raft.members import Processes
 from tests.raft_support import PROPOSE_MS, RealCluster, propose_surely

@@ -11,13 +11,13 @@ from typing import Any
 import pysyncobj.journal
 import pytest
 
-from cube.adapters.raft.commands import NO_OP
-from cube.adapters.raft.directory import align_journal
-from cube.adapters.raft.journal import FileJournal
-from cube.adapters.raft.node import RaftNode
-from cube.adapters.raft.settings import RaftSettings
-from cube.adapters.raft.snapshots import SnapshotHeader
 from cube.model.errors import BadPacket
+from cube.raft.commands import NO_OP
+from cube.raft.directory import align_journal
+from cube.raft.node import RaftNode
+from cube.raft.settings import RaftSettings
+from cube.raft.storage.journal import FileJournal
+from cube.raft.storage.snapshots import SnapshotHeader
 from tests.raft.test_raft_findings import OTHER, SELF, STOCK_IS_RED, THIRD
 from tests.raft.test_raft_rules import stock_with_journal
 from tests.raft_support import ListReplica

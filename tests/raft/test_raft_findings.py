@@ -18,14 +18,14 @@ from pysyncobj.node import Node
 from pysyncobj.syncobj import _RAFT_STATE
 from pysyncobj.version import VERSION
 
-from cube.adapters.raft import member
-from cube.adapters.raft.commands import NO_OP, stamped, unstamped
-from cube.adapters.raft.library import Peer, Reason, monotonic
-from cube.adapters.raft.member import library_conf
-from cube.adapters.raft.membership import Change
-from cube.adapters.raft.node import RaftNode
-from cube.adapters.raft.replication import EntriesLost
-from cube.adapters.raft.settings import RaftSettings
+from cube.raft import member
+from cube.raft.commands import NO_OP, stamped, unstamped
+from cube.raft.library import Peer, Reason, monotonic
+from cube.raft.member import library_conf
+from cube.raft.membership import Change
+from cube.raft.node import RaftNode
+from cube.raft.replication import EntriesLost
+from cube.raft.settings import RaftSettings
 from tests.raft_support import ListReplica
 
 SELF, OTHER, THIRD = "127.0.0.1:11", "127.0.0.1:12", "127.0.0.1:13"
@@ -382,7 +382,7 @@ def test_a_vote_from_outside_the_voters_does_not_count(ours: RaftNode) -> None:
 
 
 def test_a_command_that_cannot_leave_is_settled_at_once(ours: RaftNode) -> None:
-    from cube.adapters.raft.proposing import Submission
+    from cube.raft.proposing import Submission
 
     settled: list[int] = []
     bench = Bench(ours, lambda index: stamped(unstamped(b"%d" % index), 0))

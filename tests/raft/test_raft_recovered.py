@@ -7,10 +7,10 @@ from pathlib import Path
 
 import pytest
 
-from cube.adapters.raft import election
-from cube.adapters.raft.offline import Order, give_order, read_contents
-from cube.adapters.raft.replication import EntriesLost
 from cube.ports.log import RaftRole
+from cube.raft import election
+from cube.raft.offline import Order, give_order, read_contents
+from cube.raft.replication import EntriesLost
 from tests.raft_support import PROPOSE_MS, RealCluster, propose_surely
 from tests.waiting import until
 

@@ -14,22 +14,22 @@ import pytest
 from pysyncobj.node import Node
 from pysyncobj.syncobj import _RAFT_STATE
 
-from cube.adapters.raft import transport as transport_module
-from cube.adapters.raft.commands import NO_OP, stamped, unstamped
-from cube.adapters.raft.journal import FileJournal
-from cube.adapters.raft.library import Peer, Reason, monotonic
-from cube.adapters.raft.links import Link
-from cube.adapters.raft.member import library_conf
-from cube.adapters.raft.membership import Change
-from cube.adapters.raft.node import RaftNode
-from cube.adapters.raft.peer_tls import admit
-from cube.adapters.raft.proposing import Proposals, Submission
-from cube.adapters.raft.settings import LEADER_FALLBACK_MS, RaftSettings
-from cube.adapters.raft.streams import TlsStream
-from cube.adapters.raft.transport import SHAKE_S_PER_TURN_MAX
 from cube.model.errors import BadPacket
 from cube.model.ids import NodeId
 from cube.ports.log import ENTRY_BYTES_MAX
+from cube.raft.commands import NO_OP, stamped, unstamped
+from cube.raft.library import Peer, Reason, monotonic
+from cube.raft.member import library_conf
+from cube.raft.membership import Change
+from cube.raft.node import RaftNode
+from cube.raft.proposing import Proposals, Submission
+from cube.raft.settings import LEADER_FALLBACK_MS, RaftSettings
+from cube.raft.storage.journal import FileJournal
+from cube.raft.transport import transport as transport_module
+from cube.raft.transport.links import Link
+from cube.raft.transport.peer_tls import admit
+from cube.raft.transport.streams import TlsStream
+from cube.raft.transport.transport import SHAKE_S_PER_TURN_MAX
 from tests.raft.test_raft_findings import (
     BOTH,
     OTHER,

@@ -6,7 +6,6 @@ from __future__ import annotations
 import msgspec
 import msgspec.inspect as inspect
 
-from cube.adapters.raft.feeding import Answer
 from cube.api.handlers import internal
 from cube.gossip.packets import Packet
 from cube.model.commands import Command
@@ -16,6 +15,7 @@ from cube.model.task import Task
 from cube.ports import blob_parts, cluster
 from cube.ports.log import Progress
 from cube.ports.trust import EnrolGrant, EnrolRefusal, EnrolRequest
+from cube.raft.feeding import Answer
 from cube.services.member_list import Meta, _Stats
 from cube.statemachine.snapshot import Snapshot
 

@@ -7,9 +7,6 @@ import pytest
 
 from cube.adapters.linux_network.network import Made
 from cube.adapters.process.records import Claim, Exit, Run, Verdict
-from cube.adapters.raft.directory import MemberFile
-from cube.adapters.raft.offline import Order
-from cube.adapters.raft.snapshots import SnapshotHeader
 from cube.adapters.trust.gossip_seal import Heard
 from cube.model.audit import AuditNote
 from cube.model.codec import decode, encode_command
@@ -19,6 +16,9 @@ from cube.model.levels import LEVEL, SINCE
 from cube.model.savedstate import SavedHeader
 from cube.model.spec import JobType
 from cube.model.trust import NodeKeys
+from cube.raft.directory import MemberFile
+from cube.raft.offline import Order
+from cube.raft.storage.snapshots import SnapshotHeader
 from cube.services.joining.record import NodeRecord
 from cube.services.state_repair import Record
 from cube.worker.images import ImageRecord

@@ -7,9 +7,9 @@ import random
 
 import msgspec
 
+from cube.jobfile.render import render
 from cube.model.errors import OutcomeUnknown, Unavailable
 from cube.model.ids import CommandId
-from cube.model.jobfile.render import render
 from cube.model.spec import JobSpec, JobType
 from tests.simulation import jobs
 from tests.simulation.api import NOTHING, command_id

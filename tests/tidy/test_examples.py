@@ -11,7 +11,7 @@ from click.testing import CliRunner
 
 from cube.cli.examples import EXAMPLES, examples_of
 from cube.cli.root import make_root
-from cube.model.jobfile.read import parse_toml
+from cube.jobfile.read import parse_toml
 from tests.documented import commands, values
 from tests.documented.help import words_of_all
 from tests.documented.pages import ROOT, SHELL, Block, Page, pages

@@ -10,11 +10,11 @@ from pathlib import Path
 
 import pytest
 
-from cube.adapters.raft import node
-from cube.adapters.raft.log import EXIT_CODE_BUG
-from cube.adapters.raft.replication import EntriesLost
 from cube.agent.ending import EXIT_REMOVED, end_with_log
 from cube.model.errors import Unavailable
+from cube.raft import node
+from cube.raft.log import EXIT_CODE_BUG
+from cube.raft.replication import EntriesLost
 from cube.tls import why_not_dated
 from tests.raft_support import RealCluster
 

@@ -5,8 +5,7 @@ from typing import Any
 
 import pytest
 
-from cube.model.errors import BadConfig
-from cube.model.jobfile.one_task import (
+from cube.jobfile.one_task import (
     BOOK_ID,
     BOOK_STATES,
     COMPLETED,
@@ -20,8 +19,9 @@ from cube.model.jobfile.one_task import (
     safe_name,
     simple_job,
 )
-from cube.model.jobfile.read import parse_tree
-from cube.model.jobfile.render import render
+from cube.jobfile.read import parse_tree
+from cube.jobfile.render import render
+from cube.model.errors import BadConfig
 from cube.model.lifecycle import TaskState
 from cube.model.resources import Resources
 from cube.model.spec import (

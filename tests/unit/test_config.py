@@ -9,7 +9,6 @@ import msgspec
 import pytest
 from hypothesis import given, settings
 
-from cube.adapters.raft.settings import RaftSettings
 from cube.config import Config, LogLevel, Switch, build, load, parse_address
 from cube.config.load import SECTIONS, keys_of
 from cube.config.settings import BindSection, RaftSection
@@ -18,6 +17,7 @@ from cube.model.errors import BadConfig
 from cube.model.places import default_data_dir
 from cube.model.resources import Resources
 from cube.model.spec import PlacementPolicy
+from cube.raft.settings import RaftSettings
 from tests.examples import examples
 
 EXAMPLE = Path(__file__).parents[2] / "cluster.example.toml"

@@ -7,12 +7,12 @@ from pathlib import Path
 
 import pytest
 
-from cube.adapters.raft.log import EXIT_CODE_BUG
 from cube.agent import ending
 from cube.agent.run import run
 from cube.agent.trust import check_cluster
 from cube.model.errors import TooOld
 from cube.model.ids import ClusterId
+from cube.raft.log import EXIT_CODE_BUG
 from cube.services.state_feed import StateFeed
 
 

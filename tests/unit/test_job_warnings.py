@@ -4,7 +4,7 @@ import importlib.resources
 
 import pytest
 
-from cube.model.jobfile.read import parse_toml
+from cube.jobfile.read import parse_toml
 from cube.model.warnings import warnings
 
 EXAMPLES = importlib.resources.files("cube") / "examples"

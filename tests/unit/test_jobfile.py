@@ -6,9 +6,9 @@ from pathlib import Path
 
 import pytest
 
+from cube.jobfile.read import parse_json, parse_toml, parse_tree
+from cube.jobfile.render import diff, render
 from cube.model.errors import BadConfig
-from cube.model.jobfile.read import parse_json, parse_toml, parse_tree
-from cube.model.jobfile.render import diff, render
 from cube.model.resources import Resources
 from cube.model.spec import (
     CheckType,

@@ -13,10 +13,10 @@ from cube.api.errors import Problem
 from cube.api.lookup import shown
 from cube.api.render import rfc3339
 from cube.api.slots import Unplaced, slots_in_short
+from cube.jobfile.one_task import BOOK_ID, BOOK_STATES, book_state, book_task
 from cube.model import commands
 from cube.model.cluster import ClusterState, Job
 from cube.model.ids import JobId
-from cube.model.jobfile.one_task import BOOK_ID, BOOK_STATES, book_state, book_task
 from cube.model.origin import API
 from cube.model.spec import SPECS_BYTES_MAX, CheckType
 from cube.model.task import Task

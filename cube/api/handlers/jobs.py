@@ -24,14 +24,14 @@ from cube.api.handlers import images, job_tags
 from cube.api.handlers.deployments import RollBackBody
 from cube.api.lookup import find_job, shown
 from cube.api.slots import JobStatus, JobSummary
+from cube.compose.project import Composed, keep_volume_names, parse_compose
+from cube.jobfile.read import parse_tree
+from cube.jobfile.render import render as render_spec
+from cube.jobfile.update import edits_of, taken_back
 from cube.model import commands
 from cube.model.cluster import ClusterState, Job, JobVersion
-from cube.model.compose.project import Composed, keep_volume_names, parse_compose
 from cube.model.deployment import deployment_id
 from cube.model.ids import JobId
-from cube.model.jobfile.read import parse_tree
-from cube.model.jobfile.render import render as render_spec
-from cube.model.jobfile.update import edits_of, taken_back
 from cube.model.origin import API, is_origin
 from cube.model.outcome import Done, JobAccepted
 from cube.model.spec import COUNT_MAX, NAME_CHARS_MAX, SPECS_BYTES_MAX, JobSpec, JobType

@@ -18,13 +18,13 @@ from cube.api.errors import Problem, invalid, refused
 from cube.api.handlers import job_tags
 from cube.api.handlers.jobs import read_job
 from cube.api.lookup import find_node
+from cube.jobfile.diff import spec_changes
 from cube.model import commands
 from cube.model.apps import App, NameKind
 from cube.model.cluster import ClusterState, Job, JobVersion
 from cube.model.dryrun import DryRun, GroupEffect, JobEffect, Move
 from cube.model.ids import JobId
 from cube.model.images import digest_in, pinned
-from cube.model.jobfile.diff import spec_changes
 from cube.model.lifecycle import NodeStatus
 from cube.model.outcome import JobAccepted, Rejected
 from cube.model.spec import GROUPS_MAX, MOUNTS_MAX, SPECS_BYTES_MAX, JobSpec

@@ -12,11 +12,11 @@ import msgspec
 from cube.api.handlers.plans import ACTIONS
 from cube.api.query import WORDS_MAX
 from cube.api.slots import JobStatus
+from cube.jobfile.schema import DURATION, job_schema
 from cube.model.cronrun import RunStatus
 from cube.model.deployment import DeploymentStatus
 from cube.model.events import Event
 from cube.model.explain import ExplanationKind
-from cube.model.jobfile.schema import DURATION, job_schema
 from cube.model.lifecycle import Desired, GossipStatus, Health, NodeStatus, TaskState
 from cube.model.network import MeshKind
 from cube.model.sessions import ExecOrder, FromCommand, ToCommand

@@ -274,11 +274,11 @@ def job_convert(
     """Print compose files, or a job in JSON, as a job file. Works without an agent."""
     spec = read_spec(named(words, filenames, format_, profiles, "job convert", project))
     if settings.output == "json":
-        from cube.model.jobfile.render import render
+        from cube.jobfile.render import render
 
         raw(json.dumps(render(spec)).encode())
         return
-    from cube.model.jobfile.toml import job_toml
+    from cube.jobfile.toml import job_toml
 
     out(job_toml(spec).rstrip("\n"))
 

@@ -23,12 +23,12 @@ SMALL = {"process": "hello", "docker": "nginx"}  # files of cube/examples/
 )
 def job_init(settings: Settings, name: str, has_all: bool, driver: str | None) -> None:
     """Print a job file to start with."""
-    from cube.model.jobfile.network import NAME, NAME_ACCEPTED
+    from cube.jobfile.network import NAME, NAME_ACCEPTED
 
     if not NAME.fullmatch(name):
         raise CommandError(USAGE, f"{name!r} is not a name for a job", NAME_ACCEPTED)
     if has_all:
-        from cube.model.jobfile.skeleton import skeleton
+        from cube.jobfile.skeleton import skeleton
         from cube.model.spec import DriverName
 
         text = skeleton(name, DriverName(driver or "docker"))

@@ -18,7 +18,7 @@ from cube.cli.files.stored_values import plan_to_store
 from cube.cli.job_state import from_cluster
 from cube.cli.output import Style, answer, note, out, table
 from cube.client.base import JSON
-from cube.model.jobfile.keys import DURATION_KEYS, SIZE_KEYS
+from cube.jobfile.keys import DURATION_KEYS, SIZE_KEYS
 from cube.model.units import exact_duration, exact_size, plural
 from cube.model.views.dry_runs import (
     ChangeView,

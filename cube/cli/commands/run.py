@@ -176,9 +176,9 @@ def _made(
     image: str | None, words: tuple[str, ...], name: str | None, count: int,
     publish: tuple[str, ...], env: tuple[str, ...], resources: Mapping[str, str | None],
 ) -> bytes:  # fmt: skip
+    from cube.jobfile.one_task import simple_job
+    from cube.jobfile.render import render
     from cube.model.errors import BadConfig
-    from cube.model.jobfile.one_task import simple_job
-    from cube.model.jobfile.render import render
 
     try:
         spec = simple_job(

@@ -26,7 +26,7 @@ from cube.model.units import plural
 from cube.model.views.jobs import JobChanged, JobView
 
 if TYPE_CHECKING:
-    from cube.model.compose.preparation import ValueToStore
+    from cube.compose.preparation import ValueToStore
     from cube.model.spec import JobSpec
 
 GROUPS_SHOWN = 3  # of those whose image may be meant
@@ -139,7 +139,7 @@ def _other_job(
 
 def _undone_changes(job: JobView, old: JobSpec, new: JobSpec) -> list[str]:
     """Return the changes by `cube update` that would be undone, and storage that would be replaced."""
-    from cube.model.jobfile.update import taken_back
+    from cube.jobfile.update import taken_back
     from cube.model.volumes import storage_changes
 
     return [*map(words_of(job), taken_back(job.edits, old, new)), *storage_changes(old, new)]
@@ -176,8 +176,8 @@ def _tree(new: Submission) -> Mapping[str, object]:
 
 
 def _spec_of(tree: Mapping[str, object]) -> JobSpec | None:
+    from cube.jobfile.read import parse_tree
     from cube.model.errors import BadConfig
-    from cube.model.jobfile.read import parse_tree
 
     try:
         return parse_tree(tree)

@@ -15,7 +15,7 @@ from cube.cli.exits import NOT_FOUND, USAGE, CommandError
 from cube.cli.job_state import spec_of
 from cube.cli.output import note
 from cube.client.client import Client
-from cube.model.jobfile.update import GroupUpdate, updated
+from cube.jobfile.update import GroupUpdate, updated
 from cube.model.views.jobs import JobChanged, JobView
 
 EXAMPLES = (

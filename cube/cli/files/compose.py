@@ -15,8 +15,8 @@ from cube.cli.output import note
 
 if TYPE_CHECKING:
     from cube.client.client import Client
-    from cube.model.compose.project import Composed
-    from cube.model.compose.surroundings import LocalFiles
+    from cube.compose.project import Composed
+    from cube.compose.surroundings import LocalFiles
     from cube.model.views.jobs import JobView
 
 
@@ -31,9 +31,9 @@ def read_compose(
     short unless `tell_all`.
     Paths in all of them are relative to the first one's directory. Raises CommandError."""
     from cube.cli.files.mounted_files import files_at
-    from cube.model.compose.assemble import ComposeFile
-    from cube.model.compose.project import FILES_MAX, PROJECT_VARIABLE, Composed, parse_project
-    from cube.model.compose.surroundings import Surroundings
+    from cube.compose.assemble import ComposeFile
+    from cube.compose.project import FILES_MAX, PROJECT_VARIABLE, Composed, parse_project
+    from cube.compose.surroundings import Surroundings
     from cube.model.errors import BadConfig
 
     first = named[0][0]
@@ -94,7 +94,7 @@ def with_existing_volumes(client: Client, composed: Composed) -> Composed:
     if not composed.former_volumes:
         return composed
     from cube.cli.files.volumes import volume_names
-    from cube.model.compose.project import keep_volume_names
+    from cube.compose.project import keep_volume_names
 
     return keep_volume_names(composed, volume_names(client, composed.spec.name))
 

@@ -20,7 +20,7 @@ from cube.cli.output import note
 
 if TYPE_CHECKING:
     from cube.client.client import Client
-    from cube.model.compose.preparation import Build, ValueToStore
+    from cube.compose.preparation import Build, ValueToStore
     from cube.model.spec import JobSpec
 
 JOB_BYTES_MAX = 1 << 20  # the API's own bound
@@ -156,7 +156,7 @@ def read_job(files: JobFiles, client: Client | None = None) -> ReadJob:
     if format_ != "compose":
         return ReadJob(found[0][1], FORMATS[format_])
     from cube.cli.files.compose import read_compose, with_existing_volumes
-    from cube.model.jobfile.render import render
+    from cube.jobfile.render import render
 
     composed = read_compose(found, files.profiles, files.project)
     if client is not None:
@@ -170,8 +170,8 @@ def read_job(files: JobFiles, client: Client | None = None) -> ReadJob:
 def read_spec(files: JobFiles) -> JobSpec:
     """The job in the files; what is not honoured, and what has to be stored for it, is told on stderr.
     Raises CommandError."""
+    from cube.jobfile.read import parse_json, parse_toml
     from cube.model.errors import BadConfig
-    from cube.model.jobfile.read import parse_json, parse_toml
     from cube.model.warnings import warnings
 
     found, format_ = _read(files)

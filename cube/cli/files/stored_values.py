@@ -14,7 +14,7 @@ from cube.model.units import listed, plural
 from cube.model.views.stored import StoredView
 
 if TYPE_CHECKING:
-    from cube.model.compose.preparation import ValueToStore
+    from cube.compose.preparation import ValueToStore
 
 NAMED_MAX = 5  # in one line
 

@@ -10,7 +10,7 @@ from pathlib import Path
 
 from cube.cli.exits import USAGE, CommandError
 from cube.cli.files.read_gate import ReadGate, real_path
-from cube.model.compose.preparation import Build
+from cube.compose.preparation import Build
 
 _SSH_URL = re.compile(r"ssh://|[\w.-]+@[\w.-]+:", re.IGNORECASE)
 _OCI_LAYOUT = "oci-layout://"

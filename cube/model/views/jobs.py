@@ -6,7 +6,7 @@ from typing import Annotated
 
 import msgspec
 
-# As a job file has it; cube.model.jobfile.schema knows its keys.
+# As a job file has it; cube.jobfile.schema knows its keys.
 JobTree = Annotated[
     dict[str, object], msgspec.Meta(extra_json_schema={"$ref": "#/components/schemas/Job"})
 ]

@@ -6,8 +6,8 @@ from typing import Any
 
 import pytest
 
+from cube.jobfile.render import render
 from cube.model import commands as c
-from cube.model.jobfile.render import render
 from cube.model.lifecycle import NodeStatus, TaskState
 from cube.model.outcome import Done, StoredAccepted
 from cube.model.repository import Blob, PushedImage

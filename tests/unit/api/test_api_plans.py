@@ -6,8 +6,8 @@ from typing import Any
 
 import pytest
 
+from cube.jobfile.render import render
 from cube.model import commands as c
-from cube.model.jobfile.render import render
 from cube.model.lifecycle import TaskState
 from tests.builders import World, job_spec
 from tests.fakes.served import Served, read, served

@@ -10,9 +10,9 @@ from typing import Any
 
 import pytest
 
+from cube.jobfile.render import render
 from cube.model import commands as c
 from cube.model.errors import OutcomeUnknown, Unavailable
-from cube.model.jobfile.render import render
 from cube.model.lifecycle import Desired, NodeStatus
 from tests.builders import TERM, World, job_spec
 from tests.fakes.served import Served, read, served

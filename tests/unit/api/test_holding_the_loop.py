@@ -58,7 +58,7 @@ async def test_the_loop_goes_on_while_a_text_is_read(
         return decoded(data)
 
     monkeypatch.setattr("cube.model.treetext.decoded", slow)
-    monkeypatch.setattr("cube.model.compose.yamltext.decoded", slow)
+    monkeypatch.setattr("cube.compose.yamltext.decoded", slow)
     async with served() as api:
         if path == "/tasks":
             body = b'{"Name": "a", "Image": "nginx"}'

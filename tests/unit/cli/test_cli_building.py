@@ -11,7 +11,7 @@ from cube.cli.context import Settings
 from cube.cli.exits import CommandError
 from cube.cli.files.job_files import JobFiles
 from cube.cli.images.build import make_sure
-from cube.model.compose.preparation import Build
+from cube.compose.preparation import Build
 from tests.unit.compose.composing import around, composed
 
 DOCKER = """#!/bin/sh

@@ -12,7 +12,7 @@ from pathlib import Path
 
 import pytest
 
-from cube.model.jobfile.read import parse_toml
+from cube.jobfile.read import parse_toml
 from tests.command_line import cube, cube_alone
 from tests.fakes.served import served
 

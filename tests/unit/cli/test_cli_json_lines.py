@@ -12,8 +12,8 @@ import pytest
 
 from cube.cli.root import COMMANDS, make_root
 from cube.cli.waiting import json_lines
+from cube.jobfile.render import render
 from cube.model import commands as c
-from cube.model.jobfile.render import render
 from cube.model.views.tasks import TaskView
 from tests.builders import job_spec
 from tests.command_line import cube

@@ -6,7 +6,7 @@ import os
 from pathlib import Path
 
 from cube.cli.files.mounted_files import ENTRIES_MAX, files_at
-from cube.model.compose.hostpaths import FILES_MAX
+from cube.compose.hostpaths import FILES_MAX
 from cube.model.stored import CONFIG_BYTES_MAX
 
 

@@ -13,9 +13,6 @@ from pathlib import Path
 import msgspec
 import pytest
 
-from cube.adapters.raft.commands import stamped, unstamped
-from cube.adapters.raft.journal import FileJournal
-from cube.adapters.raft.offline import read_contents
 from cube.adapters.trust.envelope import open_envelope, seal_envelope
 from cube.agent.recovery import replayed
 from cube.agent.restoring import read_keys
@@ -24,6 +21,9 @@ from cube.model import commands as c
 from cube.model.codec import encode_command
 from cube.model.ids import CommandId
 from cube.model.stored import StoredKind
+from cube.raft.commands import stamped, unstamped
+from cube.raft.offline import read_contents
+from cube.raft.storage.journal import FileJournal
 from cube.services.joining.record import NodeRecord
 from tests.builders import START_MS
 from tests.command_line import Done, cube_alone

@@ -12,7 +12,6 @@ from pathlib import Path
 import msgspec
 import pytest
 
-from cube.adapters.raft.offline import read_contents
 from cube.adapters.trust.authority import X509Certificates
 from cube.adapters.trust.envelope import open_envelope, seal_envelope
 from cube.agent import restoring
@@ -29,6 +28,7 @@ from cube.model.savedstate import encode_head, signed
 from cube.model.stored import StoredKind
 from cube.model.trust import NodeKeys, TokenRole, parse_api_token, secret_matches
 from cube.model.volumeclaims import all_volumes
+from cube.raft.offline import read_contents
 from cube.services.joining.certificates import CA_KEY_PURPOSE
 from cube.services.joining.keyring import first_gossip_key
 from cube.services.joining.record import NodeRecord

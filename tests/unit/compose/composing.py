@@ -9,11 +9,11 @@ from typing import Any
 import msgspec
 import pytest
 
-from cube.model.compose.assemble import ComposeFile
-from cube.model.compose.extends import Extending, Source
-from cube.model.compose.placed import placed, plain
-from cube.model.compose.project import Composed, FilesWanted, parse_compose, parse_project
-from cube.model.compose.surroundings import Surroundings
+from cube.compose.assemble import ComposeFile
+from cube.compose.extends import Extending, Source
+from cube.compose.placed import placed, plain
+from cube.compose.project import Composed, FilesWanted, parse_compose, parse_project
+from cube.compose.surroundings import Surroundings
 from cube.model.errors import BadConfig
 from cube.model.spec import GroupSpec
 from cube.model.treeread import Errors

@@ -7,7 +7,7 @@ from typing import Any
 
 import pytest
 
-from cube.model.compose.preparation import Build
+from cube.compose.preparation import Build
 from tests.unit.compose.composing import around, composed, errors, read
 
 

@@ -7,10 +7,10 @@ from pathlib import Path
 import msgspec
 import pytest
 
-from cube.model.compose.project import Composed, parse_compose
-from cube.model.compose.surroundings import LocalFile, LocalFiles, Surroundings
-from cube.model.jobfile.read import parse_toml
-from cube.model.jobfile.toml import job_toml
+from cube.compose.project import Composed, parse_compose
+from cube.compose.surroundings import LocalFile, LocalFiles, Surroundings
+from cube.jobfile.read import parse_toml
+from cube.jobfile.toml import job_toml
 from tests.unit.compose.composing import around
 
 FILES = Path(__file__).parent / "files"

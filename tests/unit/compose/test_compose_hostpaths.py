@@ -7,9 +7,9 @@ from typing import Any
 import msgspec
 import pytest
 
-from cube.model.compose.hostpaths import FILES_MAX
-from cube.model.compose.project import API, Composed
-from cube.model.compose.surroundings import LocalFile, LocalFiles
+from cube.compose.hostpaths import FILES_MAX
+from cube.compose.project import API, Composed
+from cube.compose.surroundings import LocalFile, LocalFiles
 from cube.model.spec import MountType
 from cube.model.stored import CONFIG_BYTES_MAX, SECRET_BYTES_MAX
 from tests.unit.compose.composing import around, composed, errors

@@ -6,7 +6,7 @@ from typing import Any
 
 import pytest
 
-from cube.model.compose.keys import SECTIONS, Support
+from cube.compose.keys import SECTIONS, Support
 from tests.unit.compose.composing import around, composed, errors
 
 HERE = Path(__file__).parent

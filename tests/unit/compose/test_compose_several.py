@@ -7,10 +7,10 @@ from typing import Any
 
 import pytest
 
-from cube.model.compose.assemble import DEPTH_MAX, INCLUDES_MAX, ComposeFile
-from cube.model.compose.extends import CHAIN_MAX
-from cube.model.compose.project import API, FILES_MAX, FilesWanted, parse_project
-from cube.model.compose.yamltext import NODES_MAX
+from cube.compose.assemble import DEPTH_MAX, INCLUDES_MAX, ComposeFile
+from cube.compose.extends import CHAIN_MAX
+from cube.compose.project import API, FILES_MAX, FilesWanted, parse_project
+from cube.compose.yamltext import NODES_MAX
 from cube.model.errors import BadConfig
 from cube.model.spec import GroupSpec
 from tests.unit.compose.composing import around, composed, errors, read, read_errors

@@ -4,8 +4,8 @@ from typing import Any
 
 import pytest
 
+from cube.compose.notes import LINES_MAX, Note, Weight, in_short
 from cube.model.allowed import asks
-from cube.model.compose.notes import LINES_MAX, Note, Weight, in_short
 from cube.model.spec import DockerOptions, MountSpec, MountType, RestartCondition
 from tests.unit.compose.composing import composed, service, service_errors
 

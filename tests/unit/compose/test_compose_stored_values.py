@@ -7,7 +7,7 @@ from typing import Any
 
 import pytest
 
-from cube.model.compose.project import API
+from cube.compose.project import API
 from cube.model.stored import CONFIG_BYTES_MAX
 from tests.unit.compose.composing import around, composed, errors, read, read_errors
 

@@ -5,10 +5,10 @@ from typing import Any
 
 import pytest
 
-from cube.model.compose.dotenv import FILE_BYTES_MAX, read_dotenv
-from cube.model.compose.interpolate import CHARS_MAX, VALUE_CHARS_MAX, Interpolation
-from cube.model.compose.project import API, Composed, FilesWanted, parse_compose
-from cube.model.compose.surroundings import Surroundings
+from cube.compose.dotenv import FILE_BYTES_MAX, read_dotenv
+from cube.compose.interpolate import CHARS_MAX, VALUE_CHARS_MAX, Interpolation
+from cube.compose.project import API, Composed, FilesWanted, parse_compose
+from cube.compose.surroundings import Surroundings
 from cube.model.treeread import Errors
 from tests.unit.compose.composing import around, composed, errors, extended, service
 

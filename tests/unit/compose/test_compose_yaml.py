@@ -4,8 +4,8 @@ import sys
 
 import pytest
 
-from cube.model.compose import yamltext
-from cube.model.compose.yamltext import DEPTH_MAX, NODES_MAX, yaml_tree
+from cube.compose import yamltext
+from cube.compose.yamltext import DEPTH_MAX, NODES_MAX, yaml_tree
 from cube.model.errors import BadConfig
 from cube.model.treetext import TEXT_BYTES_MAX
 from tests.unit.compose.composing import composed, errors

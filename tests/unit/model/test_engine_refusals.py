@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import pytest
 
+from cube.jobfile.read import parse_toml
 from cube.model.errors import BadConfig
-from cube.model.jobfile.read import parse_toml
 from cube.model.spec import GroupSpec
 from tests.engine_refusals import ACCEPTED, REFUSED, REFUSED_AT_START
 

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from cube.model.jobfile.diff import SpecChange, spec_changes
+from cube.jobfile.diff import SpecChange, spec_changes
 from tests.builders import job_spec
 
 

@@ -10,12 +10,12 @@ import pytest
 from tables.drivers import ALLOWED, PROCESS_ALLOWED
 from tables.kinds import type_of
 
+from cube.jobfile.facts import REQUIRED, default_of
+from cube.jobfile.read import parse_toml
+from cube.jobfile.reference import SECTIONS
+from cube.jobfile.render import render
+from cube.jobfile.skeleton import skeleton
 from cube.model.allowed import ALLOW_WORDS, PROCESS_ALLOW_WORDS
-from cube.model.jobfile.facts import REQUIRED, default_of
-from cube.model.jobfile.read import parse_toml
-from cube.model.jobfile.reference import SECTIONS
-from cube.model.jobfile.render import render
-from cube.model.jobfile.skeleton import skeleton
 from cube.model.spec import DriverName, JobSpec
 
 WITH_ALL = """
@@ -54,7 +54,7 @@ def test_every_key_has_a_sentence_and_nothing_else_has() -> None:
         "resources", "ports", "mounts", "checks", "restart", "reschedule", "update", "placement", "docker",
     )}  # fmt: skip
     told = {(path, key) for path, section in SECTIONS.items() for key in section.keys}
-    assert model - sections == told, "cube/model/jobfile/reference.py has a sentence for each key"
+    assert model - sections == told, "cube/jobfile/reference.py has a sentence for each key"
 
 
 @pytest.mark.parametrize(

@@ -5,8 +5,8 @@ from pathlib import Path
 
 import pytest
 
-from cube.model.jobfile.read import parse_toml, parse_tree
-from cube.model.jobfile.toml import job_toml
+from cube.jobfile.read import parse_toml, parse_tree
+from cube.jobfile.toml import job_toml
 
 EXAMPLES = importlib.resources.files("cube") / "examples"
 WHOLE_PAGE = Path(__file__).parents[1] / "whole_page.toml"

@@ -6,10 +6,10 @@ from typing import Any
 
 import pytest
 
-from cube.model.jobfile.diff import spec_changes
-from cube.model.jobfile.read import parse_toml, parse_tree
-from cube.model.jobfile.render import render
-from cube.model.jobfile.update import EDITS_MAX, GroupUpdate, edits_of, taken_back, updated
+from cube.jobfile.diff import spec_changes
+from cube.jobfile.read import parse_toml, parse_tree
+from cube.jobfile.render import render
+from cube.jobfile.update import EDITS_MAX, GroupUpdate, edits_of, taken_back, updated
 
 SHOP = parse_toml(b"""
 name = "shop"

@@ -4,11 +4,11 @@ from __future__ import annotations
 
 import pytest
 
+from cube.jobfile.read import parse_tree
 from cube.model import commands as c
 from cube.model import patterns
 from cube.model.errors import BadConfig
 from cube.model.ids import JobId, NodeId
-from cube.model.jobfile.read import parse_tree
 from cube.model.spec import Constraint, Operator, Placement
 from cube.scheduler.why import explain
 from tests.builders import facts, group, job

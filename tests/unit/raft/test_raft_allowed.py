@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import pytest
 
-from cube.adapters.raft import wire
-from cube.adapters.raft.allowed import Roles, may_speak
+from cube.raft.allowed import Roles, may_speak
+from cube.raft.transport import wire
 
 NOBODY = 0  # a guest
 RAFT = {"append_entries", "request_vote", "pre_vote", "apply_command"}

@@ -8,12 +8,12 @@ from pathlib import Path
 
 import pytest
 
-from cube.adapters.raft import records
-from cube.adapters.raft.commands import NO_OP
-from cube.adapters.raft.files import crc32c
-from cube.adapters.raft.journal import FileJournal
-from cube.adapters.raft.snapshots import SnapshotHeader, SnapshotStore
 from cube.model.errors import BadPacket
+from cube.raft.commands import NO_OP
+from cube.raft.storage import records
+from cube.raft.storage.files import crc32c
+from cube.raft.storage.journal import FileJournal
+from cube.raft.storage.snapshots import SnapshotHeader, SnapshotStore
 
 # Written by the last build whose checksum was CRC-32: three entries of term 3, a vote, and the
 # commit index 3; a snapshot of index 7.

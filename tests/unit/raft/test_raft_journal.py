@@ -13,10 +13,10 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from cube.adapters.raft import records
-from cube.adapters.raft.commands import NO_OP
-from cube.adapters.raft.journal import FileJournal
 from cube.model.errors import BadPacket
+from cube.raft.commands import NO_OP
+from cube.raft.storage import records
+from cube.raft.storage.journal import FileJournal
 from tests.examples import examples
 
 _open: list[FileJournal] = []

@@ -11,14 +11,14 @@ from typing import Any
 
 import pytest
 
-from cube.adapters.raft import offline
-from cube.adapters.raft.commands import encode_members, stamped, unstamped
-from cube.adapters.raft.directory import MemberFile, lock, write_member
-from cube.adapters.raft.journal import FileJournal
-from cube.adapters.raft.offline import ORDER, Order, carry_out, give_order, read_contents
-from cube.adapters.raft.settings import RaftSettings
-from cube.adapters.raft.snapshots import SnapshotHeader, write_snapshot
 from cube.model.errors import BadPacket, Unavailable
+from cube.raft import offline
+from cube.raft.commands import encode_members, stamped, unstamped
+from cube.raft.directory import MemberFile, lock, write_member
+from cube.raft.offline import ORDER, Order, carry_out, give_order, read_contents
+from cube.raft.settings import RaftSettings
+from cube.raft.storage.journal import FileJournal
+from cube.raft.storage.snapshots import SnapshotHeader, write_snapshot
 
 ME, OTHER, THIRD = "127.0.0.1:1", "127.0.0.1:2", "127.0.0.1:3"
 TERM = 3

@@ -7,9 +7,9 @@ import threading
 
 import pytest
 
-from cube.adapters.raft import sockets
-from cube.adapters.raft.library import monotonic
-from cube.adapters.raft.sockets import ANSWER_S_MAX, LOOKUPS_MAX, Found, Resolver
+from cube.raft.library import monotonic
+from cube.raft.transport import sockets
+from cube.raft.transport.sockets import ANSWER_S_MAX, LOOKUPS_MAX, Found, Resolver
 from tests.waiting import until
 
 PLACE: Found = (socket.AF_INET, ("10.0.0.1", 7701))

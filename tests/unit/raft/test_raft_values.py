@@ -9,10 +9,11 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from cube.adapters.raft import commands, wire
-from cube.adapters.raft.configuration import Configuration
-from cube.adapters.raft.settings import RaftSettings
 from cube.model.errors import BadPacket
+from cube.raft import commands
+from cube.raft.configuration import Configuration
+from cube.raft.settings import RaftSettings
+from cube.raft.transport import wire
 
 A, B, C = "127.0.0.1:1", "127.0.0.1:2", "127.0.0.1:3"
 

@@ -5,13 +5,13 @@ from __future__ import annotations
 import msgspec
 import pytest
 
+from cube.jobfile.read import parse_toml
 from cube.model import commands as c
 from cube.model.certificates import ACCOUNT
 from cube.model.deployment import DeploymentAction
 from cube.model.errors import BadConfig
 from cube.model.ids import JobId
 from cube.model.ingress import INGRESS_JOB, IngressSettings, ingress_job
-from cube.model.jobfile.read import parse_toml
 from cube.model.levels import OWNERSHIP
 from cube.model.outcome import Rejected
 from cube.model.proxy_trust import RESERVED, is_trusted

@@ -1,0 +1,207 @@
+"""`build` of a service: the words of `docker build` for it. The command line runs them.
+
+Source: docker/compose, docs of the specification's build section; docker build --help.
+"""
+
+from __future__ import annotations
+
+import posixpath
+import re
+from collections.abc import Mapping, Sequence
+
+import msgspec
+
+from cube.compose.preparation import Build
+from cube.compose.section import ComposeSection, Reading, as_text
+from cube.model.repository import is_repository
+from cube.model.treeread import kind, shown
+
+_SERVICE = "service:"  # of additional_contexts: what another service builds
+_REMOTE = re.compile(rf"(https?|git|ssh|oci-layout|docker-image)://|git@|github\.com/|{_SERVICE}")
+_GIT = re.compile(r"https?://.*\.git(#|$)|git://|git@|github\.com/")
+_NEEDS_BUILDKIT = frozenset(
+    {"additional_contexts", "cache_to", "entitlements", "no_cache_filter", "platforms", "provenance",
+     "sbom", "secrets", "ssh"}
+)  # fmt: skip
+
+
+def own_image(project: str, service: str) -> str:
+    """As Docker Compose calls what it builds for a service without `image`."""
+    name = f"{project}-{service}".lower()
+    return (
+        name if is_repository(name) else f"{project}-{re.sub('[^a-z0-9]+', '-', name).strip('-')}"
+    )
+
+
+def is_remote(path: str) -> bool:
+    """A context that is not a directory here."""
+    return _REMOTE.match(path) is not None
+
+
+def read_build(
+    service: ComposeSection, name: str, image: str, secrets: Mapping[str, object]
+) -> Build:
+    """`secrets`: those of the top level, by name."""
+    value = service.raw("build")
+    tree = {"context": value} if isinstance(value, str) else value
+    section = ComposeSection(service.reading, service.at("build"), "build", tree)
+    context = section.text("context") or "."
+    flags, variables = _flags(section, context), dict[str, str]()
+    if "--platform" not in flags and (platform := service.text("platform")):
+        flags += ["--platform", platform]
+    flags += _secrets(section, secrets, variables)
+    buildkit = [key for key in sorted(_NEEDS_BUILDKIT) if section.raw(key)]
+    if _GIT.match(context):  # the classic builder would clone it with the user's credentials
+        buildkit.append("context")
+    return Build(
+        services=(name,),
+        images=(image,),
+        context=context,
+        flags=tuple(flags),
+        dockerfile=section.text("dockerfile_inline") or "",
+        tags=tuple(section.words("tags") or ()),
+        contexts=tuple(_pairs(section, "additional_contexts")),
+        buildkit=tuple(map(section.at, buildkit)),
+        variables=tuple(variables.items()),
+        is_named=service.has("image"),
+    )
+
+
+def _flags(section: ComposeSection, context: str) -> list[str]:
+    found: list[str] = []
+    file = section.text("dockerfile")
+    if file and section.has("dockerfile_inline"):
+        section.error("dockerfile_inline", "conflicts with dockerfile", "leave one out")
+    elif file:
+        found += ["--file", file if is_remote(context) else posixpath.join(context, file)]
+    found += _arguments(section)
+    for key, flag, separators in (("labels", "--label", "="), ("extra_hosts", "--add-host", "=:")):
+        sign = separators[-1]
+        for name, value in (section.pairs(key, separators) or {}).items():
+            found += [flag, f"{name}{sign}{value or ''}"]
+    for key in ("target", "network", "provenance", "sbom"):
+        if (text := section.text(key)) is not None:
+            found += [f"--{key}", text]
+    if (size := section.size_bytes("shm_size")) is not None:
+        found += ["--shm-size", str(size)]
+    for key, flag in (("no_cache", "--no-cache"), ("pull", "--pull")):
+        if section.flag(key):
+            found.append(flag)
+    for key, flag in (
+        ("cache_from", "--cache-from"), ("cache_to", "--cache-to"), ("entitlements", "--allow"),
+        ("no_cache_filter", "--no-cache-filter"),
+    ):  # fmt: skip
+        for word in section.words(key) or ():
+            found += [flag, word]
+    if platforms := section.words("platforms"):
+        found += ["--platform", ",".join(platforms)]
+    for name, value in _pairs(section, "ssh"):
+        found += ["--ssh", f"{name}={value}" if value else name]
+    return found + _ulimits(section)
+
+
+def _arguments(section: ComposeSection) -> list[str]:
+    """One without a value has that of the environment, and is left out where that has none."""
+    found = []
+    variables = section.reading.inputs.variables or {}
+    for name, value in (section.pairs("args") or {}).items():
+        text = variables.get(name) if value is None else value
+        if text is not None:
+            found += ["--build-arg", f"{name}={text}"]
+    return found
+
+
+def _pairs(section: ComposeSection, key: str) -> list[tuple[str, str]]:
+    if isinstance(text := section.raw(key), str):  # ssh: default
+        return [(text, "")]
+    return [(name, value or "") for name, value in (section.pairs(key) or {}).items()]
+
+
+def _ulimits(section: ComposeSection) -> list[str]:
+    found = []
+    for path, name, value in section.named("ulimits"):
+        if isinstance(value, dict):
+            inner = ComposeSection(section.reading, path, "ulimits", value)
+            soft, hard = inner.whole("soft"), inner.whole("hard")
+            found += ["--ulimit", f"{name}={soft if soft is not None else hard}:{hard or soft}"]
+        elif (text := as_text(value)) is not None:
+            found += ["--ulimit", f"{name}={text}"]
+        else:
+            section.reading.errors.add(path, f"must be a number, not {kind(value)}")
+    return found
+
+
+def _secrets(
+    section: ComposeSection, known: Mapping[str, object], variables: dict[str, str]
+) -> list[str]:
+    found = []
+    for path, item in section.items("secrets"):
+        inner = item if isinstance(item, dict) else {"source": item}
+        source = str(inner.get("source"))
+        name = str(inner.get("target") or source)
+        secret = known.get(source)
+        if not isinstance(secret, dict):
+            hint = f"secrets: {{ {source[:40]}: {{ file: … }} }}"
+            section.reading.errors.add(path, f"there is no secret {shown(source)}", hint)
+        elif isinstance(file := secret.get("file"), str):
+            found += ["--secret", f"id={name},src={file}"]
+        elif isinstance(variable := secret.get("environment"), str):
+            value = (section.reading.inputs.variables or {}).get(variable)
+            if value is None:
+                section.reading.errors.add(path, f"the variable {shown(variable)} is not set")
+            # With its own name it could tell docker which programs and libraries to run: PATH, LD_PRELOAD.
+            given = f"CUBE_SECRET_{variable}"
+            variables[given] = value or ""
+            found += ["--secret", f"id={name},env={given}"]
+        else:
+            hint = "file or environment"
+            section.reading.errors.add(path, "a build reads no secret of the cluster", hint)
+    return found
+
+
+def in_order(reading: Reading, builds: Sequence[Build]) -> tuple[Build, ...]:
+    """Each once, though several services share it, and after those whose images it builds upon."""
+    joined: dict[object, Build] = {}
+    for build in builds:
+        key = msgspec.structs.replace(build, services=(), images=(), buildkit=(), is_named=False)
+        other = joined.get(key)
+        if other is not None:
+            build = msgspec.structs.replace(
+                other,
+                services=(*other.services, *build.services),
+                images=tuple(dict.fromkeys((*other.images, *build.images))),
+                is_named=other.is_named and build.is_named,
+            )
+        joined[key] = build
+    left = list(joined.values())
+    images = {service: build.images[0] for build in left for service in build.services}
+    found: list[Build] = []
+    while left:
+        waiting = {service for build in left for service in build.services}
+        ready = [build for build in left if not waiting.intersection(_bases(build))]
+        if not ready:
+            at = f"services.{left[0].services[0]}.build.additional_contexts"
+            reading.errors.add(at, "is a cycle: each service builds upon the other")
+            return ()
+        left = [build for build in left if build not in ready]
+        found += [_resolved(reading, build, images) for build in ready]
+    return tuple(found)
+
+
+def _bases(build: Build) -> list[str]:
+    return [
+        value.removeprefix(_SERVICE) for _, value in build.contexts if value.startswith(_SERVICE)
+    ]
+
+
+def _resolved(reading: Reading, build: Build, images: Mapping[str, str]) -> Build:
+    flags = list(build.flags)
+    for name, value in build.contexts:
+        if value.startswith(_SERVICE):
+            base = value.removeprefix(_SERVICE)
+            if base not in images:
+                at = f"services.{build.services[0]}.build.additional_contexts.{name}"
+                reading.errors.add(at, f"{shown(base)} is not a service with `build`")
+            value = f"docker-image://{images.get(base, '')}"
+        flags += ["--build-context", f"{name}={value}"]
+    return msgspec.structs.replace(build, flags=tuple(flags), contexts=())

@@ -1,0 +1,277 @@
+"""Volumes, bind mounts, tmpfs and devices of a service."""
+
+from __future__ import annotations
+
+import posixpath
+
+from cube.compose.hostpaths import mounts_of, settle_parts
+from cube.compose.section import ComposeSection, GroupDraft, Reading, kept_name
+from cube.model.treeread import close_word, kind, shown
+
+_TYPES = ("volume", "bind", "tmpfs")
+# What is so anyway, is for other systems, or is done without by a task that works: labels of SELinux, and
+# mounts that come later.
+_QUIET_OPTIONS = frozenset(
+    {"rw", "cached", "delegated", "consistent", "z", "Z", "nocopy", "private", "rprivate", "slave",
+     "rslave"}
+)  # fmt: skip
+# What a tmpfs of the engine is anyway; it is open to every user of the container.
+_TMPFS_DEFAULTS = frozenset({"rw", "noexec", "nosuid", "nodev", "mode", "uid", "gid", "relatime"})
+
+
+def read_mounts(
+    section: ComposeSection,
+    group: GroupDraft,
+    volumes: dict[str, str],
+    stored: dict[str, dict[str, str]],
+) -> None:
+    """mounts, from `volumes`, `tmpfs`, `secrets` and `configs`. `volumes`: name in the file to the
+    volume's name; `stored` likewise, for each of the latter two."""
+    mounts: list[dict[str, object]] = []
+    origins: list[str] = []
+    for path, item in section.items("volumes"):
+        mount = (
+            _short(section.reading, path, item, volumes)
+            if isinstance(item, str)
+            else _long(section.reading, path, item, volumes)
+        )
+        if mount is None:
+            continue
+        beside = mount.pop("beside", None)
+        for one in (
+            [mount] if beside is None else mounts_of(section.reading, path, mount, str(beside))
+        ):
+            mounts.append(one)
+            origins.append(path)
+    for text in section.words("tmpfs") or []:
+        target, _, options = text.partition(":")
+        mount = {"type": "tmpfs", "target": target}
+        if _tmpfs_options(section, options, mount):
+            mounts.append(mount)
+            origins.append(section.at("tmpfs"))
+    for key, names in stored.items():
+        for path, item in section.items(key):
+            mount = _stored(section.reading, path, key, item, names)
+            if mount is not None:
+                mounts.append(mount)
+                origins.append(path)
+    kept = settle_parts(mounts)
+    if kept:
+        group.put("mounts", [mounts[number] for number in kept], section.at("volumes"))
+        for index, number in enumerate(kept):
+            section.reading.origins[f"groups.{group.name}.mounts[{index}]"] = origins[number]
+
+
+def writable_paths(service: object) -> set[str]:
+    """Return the relative paths that a service mounts writable. Errors are left to read_mounts()."""
+    items = service.get("volumes") if isinstance(service, dict) else None
+    found = set()
+    for item in items if isinstance(items, list) else ():
+        if isinstance(item, str):
+            source, _, rest = item.partition(":")
+            if source.startswith(".") and "ro" not in rest.partition(":")[2].split(","):
+                found.add(source)
+        elif isinstance(item, dict) and item.get("type") == "bind":
+            is_read_only = str(item.get("read_only")).lower() in ("true", "yes", "y", "on")
+            found.update(() if is_read_only else [str(item.get("source"))])
+    return set(map(posixpath.normpath, found))
+
+
+def _short(
+    reading: Reading, path: str, text: str, volumes: dict[str, str]
+) -> dict[str, object] | None:
+    parts = text.split(":")
+    if len(parts) == 1:
+        return {"type": "volume", "source": _unnamed(reading, path, text), "target": text}
+    if len(parts) > 3:
+        reading.errors.add(
+            path, f"{shown(text)} is not a volume", "write NAME:/path or /path:/path:ro"
+        )
+        return None
+    mount = _sourced(reading, path, "", parts[0], volumes)
+    if mount is None:
+        return None
+    mount["target"] = parts[1]
+    for option in parts[2].split(",") if len(parts) > 2 else []:
+        if option == "ro":
+            mount["read_only"] = True
+        elif option and option not in _QUIET_OPTIONS:
+            reading.errors.add(
+                path, f"the option {shown(option)} is not honoured", "accepted: ro, rw"
+            )
+    is_directory = parts[0].startswith("/etc/") and parts[0].endswith(
+        "/"
+    )  # not, say, /etc/localtime
+    _made(reading, path, mount, is_asked=is_directory and not mount.get("read_only"))
+    return mount
+
+
+def _unnamed(reading: Reading, path: str, target: str) -> str:
+    """PROJECT_SERVICE-PATH, for a volume without a name: the next task finds it again."""
+    service = path.split(".")[1] if path.startswith("services.") else ""
+    return kept_name(f"{reading.job.get('name', '')}_{service}{target}").rstrip("-")
+
+
+# Below these, what is missing on a node is no data, and an empty directory in its place would do harm.
+_OF_THE_SYSTEM = ("/boot", "/dev", "/etc", "/lib", "/proc", "/run", "/sys", "/usr", "/var/run")
+
+
+def _made(reading: Reading, path: str, mount: dict[str, object], *, is_asked: bool = False) -> None:
+    """The mount of a node's own directory, which is made there when it is missing."""
+    source = str(mount.get("source"))
+    if mount.get("type") != "bind":
+        return
+    is_system = any(source == top or source.startswith(f"{top}/") for top in _OF_THE_SYSTEM)
+    if not is_asked and (mount.get("read_only") or source == "/" or is_system):
+        return
+    mount["create"] = True
+    reading.note(
+        path, f"each node has a {shown(source, 120)} of its own: tasks stay on the one where they first "
+        "run, which deploy.placement.constraints can name",
+    )  # fmt: skip
+
+
+def _long(
+    reading: Reading, path: str, item: object, volumes: dict[str, str]
+) -> dict[str, object] | None:
+    inner = ComposeSection(reading, path, "volumes", item)
+    if not isinstance(item, dict):
+        return None
+    type_ = inner.text("type") or "volume"
+    if type_ not in _TYPES:
+        inner.error("type", f"{shown(type_)} is not accepted", f"accepted: {', '.join(_TYPES)}")
+        return None
+    below = {name: inner.section(name, f"volumes.{name}") for name in _TYPES}
+    size = below["tmpfs"].size_bytes("size")
+    source = inner.text("source") or ""
+    if type_ == "tmpfs":
+        mount: dict[str, object] | None = {"type": "tmpfs"}
+        if size and mount is not None:
+            mount["size"] = size
+    elif not source and type_ == "volume":
+        mount = {"type": "volume", "source": _unnamed(reading, path, inner.text("target") or "")}
+    else:
+        mount = _sourced(reading, path, type_, source, volumes)
+    if mount is None:
+        return None
+    mount["target"] = inner.text("target") or ""
+    if inner.flag("read_only"):
+        mount["read_only"] = True
+    if below["bind"].flag("create_host_path"):
+        _made(reading, path, mount, is_asked=True)
+    return mount
+
+
+def _sourced(
+    reading: Reading, path: str, type_: str, source: str, volumes: dict[str, str]
+) -> dict[str, object] | None:
+    """A volume or a bind mount; `beside`: of a path beside the compose file. `type_` empty: the source
+    tells which."""
+    is_path = source.startswith(("/", ".", "~"))
+    if type_ == "volume" or (not type_ and not is_path):
+        if source not in volumes:
+            near = close_word(source, list(volumes))
+            hint = near or f"write volumes: {{ {source[:40]}: }} at the top level"
+            reading.errors.add(path, f"there is no volume {shown(source)} at the top level", hint)
+            return None
+        return {"type": "volume", "source": volumes[source]}
+    if not source.startswith(("/", "~")) and reading.inputs.directory:
+        return {"beside": source}
+    found = _on_node(reading, path, source)
+    return None if found is None else {"type": "bind", "source": found}
+
+
+def _stored(
+    reading: Reading, path: str, kind: str, item: object, names: dict[str, str]
+) -> dict[str, object] | None:
+    """The file of a secret or a config."""
+    tree = {"source": item} if isinstance(item, str) else item
+    inner = ComposeSection(reading, path, f"service {kind}", tree)
+    if not isinstance(tree, dict):
+        return None
+    source = inner.text("source")
+    if source is None or source not in names:
+        where = path if isinstance(item, str) else inner.at("source")
+        near = close_word(source or "", list(names))
+        problem = f"there is no {shown(source or '')} under {kind} at the top level"
+        reading.errors.add(where, problem, near)
+        return None
+    mount: dict[str, object] = {"type": kind.removesuffix("s"), "source": names[source]}
+    target = inner.text("target")
+    mount["target"] = target or (source if kind == "secrets" else f"/{source}")
+    for key in ("uid", "gid"):
+        if (number := inner.whole(key)) is not None:
+            mount[key] = number
+    mode = inner.raw("mode")
+    if mode is not None:  # a number is what YAML made of 0440
+        mount["mode"] = f"{mode:04o}" if type(mode) is int and mode >= 0 else inner.text("mode")
+    return mount
+
+
+def _on_node(reading: Reading, path: str, source: str) -> str | None:
+    """An absolute path."""
+    if source.startswith("/"):
+        return posixpath.normpath(source)
+    home = reading.inputs.home
+    if not source.startswith("~") or not home:
+        reading.errors.add(
+            path, f"{shown(source)} is beside the compose file, and the API has no files",
+            "cube run FILE looks there; or write an absolute path, which is a node's",
+        )  # fmt: skip
+        return None
+    found = posixpath.normpath(posixpath.join(home, source.removeprefix("~").lstrip("/")))
+    reading.note(path, f"each node looks for {shown(found, 120)} on its own disk")
+    return found
+
+
+def _tmpfs_options(section: ComposeSection, options: str, mount: dict[str, object]) -> bool:
+    for option in options.split(",") if options else []:
+        name, _, value = option.partition("=")
+        if name == "size":
+            inner = ComposeSection(
+                section.reading, section.at("tmpfs"), "volumes.tmpfs", {"size": value}
+            )
+            size = inner.size_bytes("size")
+            if size is None:
+                return False
+            mount["size"] = size
+        elif option == "exec":
+            mount["exec"] = True
+        elif name not in _TMPFS_DEFAULTS:
+            section.error(
+                "tmpfs", f"the option {shown(option)} is not honoured", "accepted: size=64m"
+            )
+            return False
+    return True
+
+
+def read_devices(section: ComposeSection, group: GroupDraft) -> None:
+    """docker.devices and ulimits."""
+    devices = []
+    for path, item in section.items("devices"):
+        if isinstance(item, str):
+            devices.append(item)
+            continue
+        inner = ComposeSection(section.reading, path, "devices", item)
+        source, target = inner.text("source"), inner.text("target")
+        if source is None:
+            if isinstance(item, dict):
+                inner.error("source", "is required")
+            continue
+        permissions = inner.text("permissions") or ""
+        devices.append(":".join(part for part in (source, target or source, permissions) if part))
+    if devices:
+        group.put("docker.devices", devices, section.at("devices"))
+    limits: dict[str, object] = {}
+    for path, name, value in section.named("ulimits"):
+        if isinstance(value, dict):
+            inner = ComposeSection(section.reading, path, "ulimits", value)
+            soft, hard = inner.whole("soft"), inner.whole("hard")
+            limits[name] = {"soft": soft, "hard": hard}
+        elif isinstance(value, list) or value is None:
+            section.reading.errors.add(path, f"must be a number, not {kind(value)}")
+        else:
+            one = ComposeSection(section.reading, section.at("ulimits"), "ulimits", {"soft": value})
+            limits[name] = one.whole("soft")
+    if limits:
+        group.put("ulimits", limits, section.at("ulimits"))

@@ -1,0 +1,339 @@
+"""Ports, networks and names of a service.
+
+A published port is there on every node, unless it is for one host alone (`mode: host`, 127.0.0.1). A
+network is a word of the job file's `networks`; the file's default network is that of the job.
+"""
+
+from __future__ import annotations
+
+import re
+
+import msgspec
+
+from cube.compose.section import (
+    ITEMS_MAX,
+    ComposeSection,
+    GroupDraft,
+    Reading,
+    as_text,
+    job_name,
+)
+from cube.jobfile.network import ALIAS, ALIAS_ACCEPTED
+from cube.model.addresses import is_loopback
+from cube.model.spec import PARTNER_MODE, PORTS_MAX
+from cube.model.treeread import join, kind, shown
+from cube.model.units import whole_number
+
+_SHORT = re.compile(
+    r"(?:(?P<head>.*):)?(?P<target>[0-9]+(?:-[0-9]+)?)(?:/(?P<protocol>[A-Za-z0-9]+))?"
+)
+_ACCEPTED = 'write "8080", "80:8080" or "5000-5002:5000-5002/udp"'
+_ANY_ADDRESS = ("", "0.0.0.0", "[::]", "::")
+_OF_ENGINES = ("none", "host", "bridge")  # networks that every engine has
+
+
+class ComposeNetwork(msgspec.Struct, frozen=True):
+    """A network of the file: a word of GroupSpec.networks; empty: `mode` is DockerOptions.network_mode."""
+
+    word: str
+    mode: str = ""
+
+
+class Name(msgspec.Struct, frozen=True):
+    """What a group is called by the file, at `path`."""
+
+    group: str
+    text: str
+    path: str
+
+
+class _Port(msgspec.Struct, frozen=True):
+    """`address`: loopback, or empty. `host` 0: none was given."""
+
+    path: str
+    target: int
+    host: int
+    protocol: str
+    name: str = ""
+    address: str = ""
+    is_everywhere: bool = True
+
+    def tree(self, network_mode: object) -> dict[str, object]:
+        """The port of a job file. Where the program has the host's network, its own port is the host's."""
+        tree: dict[str, object] = {"target": self.target, "protocol": self.protocol}
+        if network_mode == "host":
+            return tree | {"host": self.target}
+        if self.address:
+            tree["address"] = self.address
+        if self.host:
+            is_published = self.is_everywhere and not self.address and not network_mode
+            tree["publish" if is_published else "host"] = self.host
+        return tree
+
+
+def read_ports(section: ComposeSection, group: GroupDraft) -> None:
+    ports: list[_Port] = []
+    for path, item in section.items(_ports_key(section)):
+        if isinstance(item, dict):
+            ports += _long(section, path, item)
+        else:
+            ports += _short(section, path, as_text(item) or "")
+    taken: dict[str, _Port] = {}
+    mode = group.get("docker.network_mode")
+    once = {
+        (port.target, port.host or index, port.protocol): port for index, port in enumerate(ports)
+    }
+    for port in once.values():  # 0.0.0.0:80:80 and [::]:80:80 are one
+        suffix = "" if port.protocol == "tcp" else f"-{port.protocol}"
+        name = base = port.name or f"{port.target}{suffix}"
+        number = 2
+        while name in taken:
+            name, number = f"{base}-{number}", number + 1
+        taken[name] = port
+        section.reading.put(("groups", group.name, "ports", name), port.tree(mode), port.path)
+        for key in ("host", "publish", "address"):
+            section.reading.origins[f"groups.{group.name}.ports.{name}.{key}"] = port.path
+
+
+def _ports_key(section: ComposeSection) -> str:
+    """A site needs to know a port, which need not be one that others reach."""
+    x_cube = section.raw("x-cube")
+    has_site = isinstance(x_cube, dict) and bool(x_cube.get("ingress"))
+    return "expose" if has_site and not section.raw("ports") else "ports"
+
+
+def _short(section: ComposeSection, path: str, text: str) -> list[_Port]:
+    """`[[IP:]HOST:]TARGET[/PROTOCOL]`, HOST and TARGET being ports or ranges of the same length."""
+    match = _SHORT.fullmatch(text) if len(text) < 256 else None
+    if match is None:
+        section.reading.errors.add(path, f"{shown(text)} is not a port", _ACCEPTED)
+        return []
+    head = match["head"] or ""
+    host_ip, _, published = head.rpartition(":")
+    address = _address(section, path, host_ip)
+    ports = _ports(section, path, match["target"], published, match["protocol"] or "tcp", "")
+    return [msgspec.structs.replace(port, address=address) for port in ports]
+
+
+def _address(section: ComposeSection, path: str, host_ip: str) -> str:
+    """Empty for all addresses. One of another kind is that of one host, and a task may be on any."""
+    bare = host_ip.removeprefix("[").removesuffix("]")
+    if host_ip in _ANY_ADDRESS:
+        return ""
+    if bare != "localhost" and is_loopback(bare):
+        return bare
+    if "." not in bare and ":" not in bare:
+        section.reading.errors.add(path, f"{shown(host_ip)} is not an address", _ACCEPTED)
+        return ""
+    section.reading.errors.add(
+        path, f"{shown(host_ip)} is an address of one host, and a task may run on any",
+        "leave it out, if others may reach the port; 127.0.0.1 is for programs of the host alone",
+    )  # fmt: skip
+    return ""
+
+
+def _long(section: ComposeSection, path: str, item: object) -> list[_Port]:
+    inner = ComposeSection(section.reading, path, "ports", item)
+    target = inner.text("target")
+    if target is None:
+        inner.error("target", "is required")
+        return []
+    mode = inner.text("mode")
+    if mode not in (None, "host", "ingress"):
+        inner.error("mode", f"{shown(mode)} is not accepted", "accepted: host, ingress")
+    name = (inner.text("name") or "").lower()
+    published = inner.text("published") or ""
+    address = _address(section, inner.at("host_ip"), inner.text("host_ip") or "")
+    ports = _ports(section, path, target, published, inner.text("protocol") or "tcp", name)
+    return [
+        msgspec.structs.replace(port, address=address, is_everywhere=mode != "host")
+        for port in ports
+    ]
+
+
+def _ports(
+    section: ComposeSection, path: str, target: str, published: str, protocol: str, name: str
+) -> list[_Port]:
+    targets, hosts = _range(target), _range(published) if published else []
+    if not targets or hosts is None:
+        wrong = published if targets else target
+        section.reading.errors.add(
+            path,
+            f"{shown(wrong)} is not a port or a range of at most {PORTS_MAX} ports",
+            "8000-8004",
+        )
+        return []
+    if len(hosts) > 1 and len(targets) == 1:
+        section.reading.errors.add(
+            path, f"{shown(published)} leaves the port to chance",
+            "leave it out: Cube picks a free one, and cube ps shows it",
+        )  # fmt: skip
+        return []
+    if hosts and len(hosts) != len(targets):
+        section.reading.errors.add(
+            path, f"{shown(published)} and {shown(target)} are not equally many ports"
+        )
+        return []
+    hosts = hosts or [0] * len(targets)
+    return [
+        _Port(path, one, host, protocol.lower(), name)
+        for one, host in zip(targets, hosts, strict=True)
+    ]
+
+
+def _range(text: str) -> list[int] | None:
+    first, dash, last = text.partition("-")
+    low, high = whole_number(first, 5), whole_number(last if dash else first, 5)
+    if low is None or high is None:
+        return None
+    return list(range(low, high + 1)) if low <= high < low + PORTS_MAX else None
+
+
+def read_top_networks(root: ComposeSection, project: str) -> dict[str, ComposeNetwork]:
+    """The networks at the top level, by their names in the file."""
+    found = {"default": ComposeNetwork(project)}
+    for path, name, tree in root.named("networks"):
+        inner = ComposeSection(root.reading, path, "network", tree)
+        given, is_external = inner.name()
+        if not is_external:
+            found[name] = ComposeNetwork(
+                given or (project if name == "default" else f"{project}_{name}")
+            )
+            continue
+        word = given or name
+        if word in _OF_ENGINES:
+            found[name] = ComposeNetwork(project if word == "bridge" else "", word)
+            continue
+        found[name] = ComposeNetwork(_of_project(word))
+        root.reading.note(
+            path,
+            f"services of other jobs on {shown(word)} are found as SERVICE.JOB; for a network that the "
+            f"node's engine has, write network_mode: {word[:80]}",
+        )
+    return found
+
+
+def _of_project(word: str) -> str:
+    """The default network of a project is called PROJECT_default there, and as the job here."""
+    project = word.removesuffix("_default")
+    if project in (word, ""):
+        return word
+    return job_name(project) or word
+
+
+def read_networks(
+    section: ComposeSection,
+    group: GroupDraft,
+    networks: dict[str, ComposeNetwork],
+    groups: dict[str, str],
+) -> None:
+    """The group's networks, unless it is on that of the job alone; or docker.network_mode. `groups`: by
+    service."""
+    mode = section.text("network_mode")
+    if mode:
+        if mode.startswith("service:"):
+            _with_service(section, group, mode.removeprefix("service:"), groups)
+        elif mode.startswith("container:"):
+            section.error(
+                "network_mode", "containers are called as their tasks, which come and go",
+                "write service:NAME, with the name of the other service",
+            )  # fmt: skip
+        elif mode not in ("bridge", "default"):
+            group.put("docker.network_mode", mode, section.at("network_mode"))
+            if mode not in _OF_ENGINES:
+                why = "services do not find each other by name on a network of the engine"
+                section.reading.note(section.at("network_mode"), why)
+    names: list[str] = []
+    value = section.raw("networks")
+    if isinstance(value, dict):
+        for path, name, tree in section.named("networks"):
+            ComposeSection(section.reading, path, "service networks", tree)
+            names.append(name)
+    else:
+        names = section.words("networks") or []
+    if mode and names:
+        section.error("networks", "conflicts with network_mode", "leave one of them out")
+        return
+    for name in names:
+        if name not in networks:
+            section.error("networks", f"there is no network {shown(name)} at the top level")
+    if mode:
+        return
+    found = [networks[name] for name in names or ["default"] if name in networks]
+    of_engine = [one.mode for one in found if not one.word]
+    if of_engine and len(found) > 1:
+        section.error("networks", f"{of_engine[0]} conflicts with other networks", "name it alone")
+    elif of_engine:
+        group.put("docker.network_mode", of_engine[0], section.at("networks"))
+    elif [one.word for one in found] != [str(section.reading.job.get("name"))]:
+        words = list(dict.fromkeys(one.word for one in found))
+        group.put("networks", words, section.at("networks"))
+
+
+def _with_service(
+    section: ComposeSection, group: GroupDraft, other: str, groups: dict[str, str]
+) -> None:
+    """The service has the network of the other one."""
+    if other in groups:
+        mode = f"{PARTNER_MODE}:{groups[other]}"
+        group.put("docker.network_mode", mode, section.at("network_mode"))
+        return
+    hint = section.reading.errors.near(other, groups, "service:")
+    section.error("network_mode", f"there is no service {shown(other)}", hint)
+
+
+def read_names(
+    section: ComposeSection, group: GroupDraft, groups: dict[str, str], service: str
+) -> list[Name]:
+    """What the service is called beside its group, and what it calls others by `links`."""
+    found = [Name(group.name, service, section.path)]
+    if container := section.text("container_name"):
+        found.append(Name(group.name, container, section.at("container_name")))
+    networks = section.raw("networks")
+    for network, tree in networks.items() if isinstance(networks, dict) else ():
+        path = join(join(section.at("networks"), network), "aliases")
+        aliases = tree.get("aliases") if isinstance(tree, dict) else None
+        if not isinstance(aliases, list | None):
+            section.reading.errors.add(path, f"must be a list, not {kind(aliases)}")
+            continue
+        found += [Name(group.name, str(alias), path) for alias in (aliases or [])[:ITEMS_MAX]]
+    for other, alias in links(section):
+        if other in groups and alias:
+            found.append(Name(groups[other], alias, section.at("links")))
+    hostname = section.text("hostname")
+    if hostname and ALIAS.fullmatch(hostname):  # others are for the program itself
+        found.append(Name(group.name, hostname, section.at("hostname")))
+    return found
+
+
+def links(section: ComposeSection) -> list[tuple[str, str]]:
+    """Service and the name it is called by, empty without one."""
+    parts = [word.partition(":") for word in section.words("links") or []]
+    return [(service, alias) for service, _, alias in parts]
+
+
+def put_names(reading: Reading, names: list[Name], groups: dict[str, str]) -> None:
+    """Each group's aliases. A name leads to one group: the first that has it, the names of services before
+    all others."""
+    owners = {name: name for name in groups.values()}
+    for service, name in groups.items():
+        owners.setdefault(service.lower(), name)
+    aliases: dict[str, dict[str, str]] = {}
+    for one in names:
+        mine = aliases.setdefault(one.group, {})
+        folded = one.text.lower()
+        if folded == one.group or folded in mine:
+            continue
+        if not ALIAS.fullmatch(one.text):
+            why = f"{shown(one.text)} is not a name that others find: {ALIAS_ACCEPTED}"
+            reading.note(one.path, why)
+        elif (owner := owners.setdefault(folded, one.group)) != one.group:
+            reading.note(one.path, f"{one.text} leads to {owner} already, and to it alone")
+        else:
+            mine[folded] = one.text
+    for name, found in aliases.items():
+        group = GroupDraft(reading, name)
+        is_apart = group.get("docker.network_mode") not in (None, "", "host")
+        if found and not is_apart and group.get("aliases") is None:
+            first = next(one for one in names if one.group == name and one.text.lower() in found)
+            group.put("aliases", list(found.values()), first.path)

@@ -1,0 +1,97 @@
+"""What a compose file brings along: secrets and configs whose values it has itself, or names beside it.
+
+The cluster keeps them as PROJECT_NAME; whoever submits the job stores them first (Composed.to_store).
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+
+from cube.compose.preparation import ValueToStore
+from cube.compose.section import ComposeSection, Reading, kept_name
+from cube.model.stored import StoredKind, StoredRef
+from cube.model.treeread import join, shown
+from cube.model.units import format_size
+
+SOURCES = ("file", "environment", "content")  # of a value, in the order in which they are told
+
+
+def stored_names(root: ComposeSection, kind: StoredKind, project: str) -> dict[str, str]:
+    """Name in the file to the name of the secret or config in the cluster."""
+    found = {}
+    for path, name, tree in root.named(f"{kind}s"):
+        inner = ComposeSection(root.reading, path, kind.value, tree)
+        given, is_external = inner.name()
+        sources = [key for key in SOURCES if inner.has(key)]
+        if is_external and sources:
+            inner.error(sources[0], "conflicts with external: true", "keep one of the two")
+        elif not is_external and not sources and not inner.has("driver"):
+            accepted = ", ".join(
+                key for key in SOURCES if kind is StoredKind.CONFIG or key != "content"
+            )
+            inner.error("external", f"has no value: {accepted} or external: true is required")
+        elif len(sources) > 1:
+            inner.error(sources[1], f"conflicts with {sources[0]}", "keep one of the two")
+        found[name] = given or (name if is_external else kept_name(f"{project}_{name}"))
+    return found
+
+
+def read_values(root: ComposeSection, kind: StoredKind, names: Mapping[str, str]) -> None:
+    """The values of those that tasks mount are in `reading.to_store`; what no task mounts is not read."""
+    reading = root.reading
+    used = {
+        str(mount.get("source"))
+        for _, mounts in reading.mounts()
+        for mount in mounts
+        if mount.get("type") == kind.value
+    }
+    tree = root.raw(f"{kind}s")
+    for name, kept in names.items():
+        inner = tree.get(name) if isinstance(tree, dict) else None
+        if kept not in used or not isinstance(inner, dict):
+            continue
+        path = join(f"{kind}s", name)
+        for key in SOURCES:
+            if inner.get(key) is not None:
+                _read_value(reading, f"{path}.{key}", StoredRef(kind, kept), key, str(inner[key]))
+                break
+
+
+def _read_value(reading: Reading, path: str, ref: StoredRef, key: str, text: str) -> None:
+    if not reading.inputs.directory:
+        reading.errors.add(
+            path, f"the API does not store a {ref.kind} with a job",
+            f"cube run FILE does; or store it as {shown(ref.name)[1:-1]}, and write external: true",
+        )  # fmt: skip
+        return
+    data: bytes | None
+    if key == "file":
+        data, said = reading.file(text, path), text
+    elif key == "content":
+        data, said = text.encode(), path
+    else:
+        value = (reading.inputs.variables or {}).get(text)
+        data, said = None if value is None else value.encode(), f"${text}"
+        if value is None:
+            reading.errors.add(path, f"the variable {shown(text)} is not set")
+    if data is not None:
+        add_value(reading, path, ValueToStore(ref, data, said, key == "file"))
+
+
+def add_value(reading: Reading, path: str, one: ValueToStore) -> bool:
+    """It is in `reading.to_store`. False: an error says why it cannot be."""
+    bytes_max = one.ref.kind.bytes_max
+    if len(one.data) > bytes_max:
+        reading.errors.add(
+            path, f"{shown(one.said)} is larger than {format_size(bytes_max)}, the most that a "
+            f"{one.ref.kind} has", "put it into the image, or into a volume",
+        )  # fmt: skip
+        return False
+    if not one.data and one.ref.kind is StoredKind.SECRET:
+        reading.errors.add(path, f"{shown(one.said)} is empty, and a secret is not")
+        return False
+    known = reading.to_store.setdefault(one.ref, one)
+    if known.data != one.data:
+        reading.errors.add(path, f"would be {one.ref}, as {shown(known.said)} is", "name: OTHER")
+        return False
+    return True

@@ -1,0 +1,68 @@
+"""The default of each key of a job file. The reader of job files is asked, with files that do not have the
+key: so the reference cannot say anything else than Cube does."""
+
+from __future__ import annotations
+
+from typing import Any
+
+from cube.jobfile.read import parse_tree
+from cube.jobfile.render import render
+from cube.jobfile.toml import toml_value
+from cube.model.errors import BadConfig
+from cube.model.spec import MountType
+
+Tree = dict[str, Any]
+
+REQUIRED = "required"
+
+
+def default_of(section: str, key: str) -> str:
+    """In TOML; "": there is none, or it is empty."""
+    for tree in jobs_with(section):
+        table_at(tree, section).pop(key, None)
+        try:
+            value = table_at(render(parse_tree(tree)), section).get(key)
+        except BadConfig as bad:
+            if any(error.problem.startswith("is required") for error in bad.errors):
+                return REQUIRED
+            continue
+        if value not in (None, [], {}, ""):
+            return toml_value(key, value)
+    return ""
+
+
+def jobs_with(section: str) -> list[Tree]:
+    """Jobs that have the table, one for each kind of it: some keys are of one kind."""
+    group: Tree = {"image": "nginx", "ports": {"http": {"target": 80}}}
+    job: Tree = {"name": "shop", "type": "service", "groups": {"web": group}}
+    if section == "cron":
+        return [job | {"type": "cron", "cron": {"schedule": "0 0 * * *"}}]
+    if section == "groups.X.checks[]":
+        kinds: list[Tree] = [{"type": "http", "port": "http"}, {"type": "exec", "command": ["x"]}]
+        return [job | {"groups": {"web": group | {"checks": [kind]}}} for kind in kinds]
+    if section == "groups.X.mounts[]":
+        sources = {MountType.TMPFS: {}, MountType.BIND: {"source": "/data"}}
+        kinds = [
+            {"type": kind.value, "target": "/data", **sources.get(kind, {"source": "data"})}
+            for kind in MountType
+        ]
+        return [job | {"groups": {"web": group | {"mounts": [kind]}}} for kind in kinds]
+    if section == "groups.X.placement.affinities[]":
+        wish = {"attribute": "node.name", "value": "n1"}
+        return [job | {"groups": {"web": group | {"placement": {"affinities": [wish]}}}}]
+    return [job]
+
+
+def named(section: str) -> str:
+    """The path in a job whose group is called web and its port http."""
+    return section.replace("groups.X", "groups.web").replace("ports.X", "ports.http")
+
+
+def table_at(tree: Tree, section: str) -> Tree:
+    """The table of that path, made where it is missing."""
+    table: Any = tree
+    for part in named(section).split(".") if section else ():
+        table = table.setdefault(part.removesuffix("[]"), {})
+        table = table[0] if part.endswith("[]") else table
+    assert isinstance(table, dict)
+    return table

@@ -1,0 +1,432 @@
+"""One group of a job tree as a GroupSpec. The relations between groups are jobfile's.
+
+Every default is the one of cube.model.spec; those that depend on the job's type, the driver or
+another key are made here. Sections that need more than a screen are in parts.py.
+"""
+
+from __future__ import annotations
+
+import re
+
+from cube.jobfile.docker import ID_TOO_HIGH, is_id_too_high, read_docker
+from cube.jobfile.network import (
+    NAME,
+    NAME_ACCEPTED,
+    network_relations,
+    read_aliases,
+    read_ingress,
+    read_networks,
+    read_ports,
+)
+from cube.jobfile.parts import absolute, read_checks, read_mounts, read_placement
+from cube.jobfile.stored import not_kernels
+from cube.jobfile.ulimits import read_ulimits
+from cube.model import servicename, signals
+from cube.model.images import REFERENCE, REFERENCE_CHARS_MAX
+from cube.model.resources import Resources
+from cube.model.spec import (
+    ARGV_BYTES_MAX,
+    ARGV_MAX,
+    COUNT_MAX,
+    ENV_BYTES_MAX,
+    ENV_MAX,
+    GROUPS_MAX,
+    LOST_AFTER_MS_MAX,
+    LOST_AFTER_MS_MIN,
+    CheckSpec,
+    DockerOptions,
+    DriverName,
+    GroupSpec,
+    JobType,
+    OnPartition,
+    ReschedulePolicy,
+    RestartCondition,
+    RestartPolicy,
+    SecretRef,
+    UpdateOrder,
+    UpdatePolicy,
+)
+from cube.model.stored import NAME as SECRET_NAME
+from cube.model.stored import NAME_ACCEPTED as SECRET_NAME_ACCEPTED
+from cube.model.treeread import Table, as_text, kind, shown, text_problem
+from cube.model.units import DURATION_MS_MAX, format_duration
+
+DOCKER_MEMORY_MIN = 6 << 20  # the engine refuses a limit below 6 MiB
+PIDS_MAX = 4_194_304  # the kernel's own PID_MAX_LIMIT
+SHUTDOWN_DELAY_MS = 2_000  # for groups with ports: time for clients to forget the address
+ATTEMPTS_MAX = 1_000_000
+ENV_NAME_CHARS_MAX = 256
+
+# What other orchestrators and people in a hurry call our keys.
+SYNONYMS = {
+    "replicas": "count", "instances": "count", "scale": "count", "environment": "env",
+    "cmd": "command", "args": "command", "volumes": "mounts", "volume": "mounts",
+    "healthcheck": "checks", "health": "checks", "check": "checks", "mount": "mounts",
+    "port": "ports", "cpu": "resources.cpu", "cpus": "resources.cpu", "mem": "resources.memory",
+    "memory": "resources.memory", "memory_max": "resources.memory_max",
+    "cpu_max": "resources.cpu_max", "disk": "resources.disk", "pids": "resources.pids",
+    "constraints": "placement.constraints", "affinities": "placement.affinities",
+    "max_per_node": "placement.max_per_node", "spread_over": "placement.spread_over",
+    "privileged": "docker.privileged", "network_mode": "docker.network_mode",
+    "labels": "docker.labels", "hostname": "docker.hostname", "cap_add": "docker.cap_add",
+    "rlimits": "ulimits", "limits": "ulimits", "init": "docker.init", "pull": "docker.pull",
+    "workdir": "working_dir", "cwd": "working_dir", "kill_timeout": "stop_timeout",
+    "stop_grace_period": "stop_timeout", "singleton": "at_most_one", "network": "networks",
+    "site": "ingress", "domain": "ingress", "global": "everywhere", "system": "everywhere",
+    "every_node": "everywhere",
+}  # fmt: skip
+
+__all__ = ["NAME", "NAME_ACCEPTED", "SYNONYMS", "read_group"]
+
+_USER = re.compile(r"[A-Za-z0-9_][A-Za-z0-9_.-]{0,62}\$?(:[A-Za-z0-9_][A-Za-z0-9_.-]{0,62})?")
+_DEPENDENCY = re.compile(rf"({NAME.pattern}/)?{NAME.pattern}")
+_ENV_NAME = re.compile(r"[^\s=\x00-\x1f\x7f]+")
+# What Cube itself sets (cube/worker/launch.py): a group that could override these would lie to its tasks.
+_ENV_RESERVED = re.compile(
+    r"CUBE_(JOB|GROUP|TASK_ID|TASK_NAME|SLOT|JOB_VERSION|NODE|FENCE|(SECRETS|CONFIGS)_DIR|(PORT|HOST_PORT|ADDR|SERVICE)_.*)"
+)
+_DEFAULT = GroupSpec()
+
+
+def read_group(table: Table, job_type: JobType) -> GroupSpec:
+    """The group, with an error noted for everything that is wrong in it."""
+    count = table.integer("count", 1, 0, COUNT_MAX)
+    driver = table.choice("driver", DriverName, _DEFAULT.driver, but=DriverName.FAKE.value)
+    image, command, entrypoint = _program(table, driver)
+    ports = read_ports(table.table("ports"), driver, table)
+    resources, cpu_max, memory_max, pids = _resources(table.table("resources"), driver)
+    everywhere = table.boolean("everywhere", False)
+    checks = read_checks(table, ports)
+    update = _update(table, None if everywhere else count, checks)
+    at_most_one = table.boolean("at_most_one", False)
+    one_shot = table.boolean("one_shot", False)
+    env, env_services = _env(table.table("env"))
+    group = GroupSpec(
+        count=count,
+        driver=driver,
+        image=image,
+        command=command,
+        entrypoint=entrypoint,
+        env=env,
+        env_services=env_services,
+        user=_user(table, driver),
+        working_dir=_working_dir(table, driver),
+        stop_signal=_signal(table, driver),
+        stop_timeout_ms=table.duration_ms("stop_timeout", _DEFAULT.stop_timeout_ms),
+        shutdown_delay_ms=table.duration_ms("shutdown_delay", SHUTDOWN_DELAY_MS if ports else 0),
+        depends_on=_depends_on(table),
+        at_most_one=at_most_one,
+        on_partition=table.choice("on_partition", OnPartition, _on_partition(at_most_one)),
+        lost_after_ms=_lost_after(table),
+        resources=resources,
+        cpu_max_milli=cpu_max,
+        memory_max_bytes=memory_max,
+        pids=pids,
+        ports=ports,
+        mounts=read_mounts(table, driver),
+        checks=checks,
+        restart=_restart(table.table("restart"), JobType.BATCH if one_shot else job_type),
+        reschedule=_reschedule(table.table("reschedule"), job_type),
+        update=update,
+        docker=_docker(table, driver),
+        placement=read_placement(table),
+        ulimits=read_ulimits(table.table("ulimits"), driver),
+        aliases=read_aliases(table),
+        networks=read_networks(table),
+        ingress=read_ingress(table),
+        one_shot=one_shot,
+        everywhere=everywhere,
+    )
+    _relations(table, group, job_type)
+    table.close(SYNONYMS)
+    return group
+
+
+def _user(table: Table, driver: DriverName) -> str:
+    user = table.text("user", pattern=_USER, accepted="write a name or id, or user:group")
+    if driver is DriverName.DOCKER and any(map(is_id_too_high, user.split(":"))):
+        table.error("user", ID_TOO_HIGH)
+    return user
+
+
+def _working_dir(table: Table, driver: DriverName) -> str:
+    path = absolute(table, "working_dir")
+    if driver is DriverName.PROCESS:
+        return path  # which the task's own account enters
+    return not_kernels(table, "working_dir", path)
+
+
+def _relations(table: Table, group: GroupSpec, job_type: JobType) -> None:
+    for limit in group.ulimits:
+        if limit.name in {other.name for other in group.docker.ulimits}:
+            path = f"{table.at('docker')}.ulimits.{limit.name}"
+            table.errors.add(path, "is in the group's own ulimits too")
+    is_everywhere = group.everywhere or job_type is JobType.SYSTEM
+    subject = "a system job" if job_type is JobType.SYSTEM else "a group with everywhere = true"
+    if is_everywhere and table.has("count") and group.count != 1:
+        table.error("count", f"{subject} runs one task on every node", "leave count out")
+    if group.everywhere and job_type not in (JobType.SERVICE, JobType.SYSTEM):
+        hint = 'in a job of type "service", with one_shot = true, each node runs it once'
+        table.error("everywhere", f"has no effect in a job of type {job_type.value}", hint)
+    for position, mount in enumerate(group.mounts if group.everywhere else ()):
+        if mount.shared:
+            table.errors.add(
+                f"{table.at('mounts')}[{position}].shared",
+                "conflicts with everywhere = true: each node has a volume of its own",
+                "leave shared out",
+            )
+    if table.has("lost_after") and not group.is_leased and table.ok("on_partition"):
+        table.error("lost_after", 'requires on_partition = "stop"', "add it, or leave this out")
+    if group.one_shot and job_type is not JobType.SERVICE:
+        table.error("one_shot", f"has no effect in a job of type {job_type.value}", "leave it out")
+    elif group.one_shot and group.restart.policy is RestartCondition.ALWAYS:
+        table.error("one_shot", 'conflicts with restart.policy = "always"', "on-failure or never")
+    if group.docker != DockerOptions():
+        _docker_relations(table.table("docker"), group)
+    network_relations(table, group)
+    if not group.at_most_one or not table.ok("at_most_one"):
+        return
+    if group.on_partition is OnPartition.KEEP and table.ok("on_partition"):
+        table.error(
+            "on_partition",
+            'conflicts with at_most_one, which needs "stop": a task that keeps running unseen cannot be '
+            "replaced by one",
+        )
+    if is_everywhere:
+        table.error("at_most_one", f"{subject} runs one task on every node")
+    elif group.count > 1 and table.ok("count"):
+        table.error("at_most_one", f"requires count = 1, not {group.count}")
+    if group.update.order is UpdateOrder.START_FIRST:
+        table.error(
+            "at_most_one",
+            'conflicts with update.order = "start-first", which briefly runs two tasks',
+        )
+
+
+def _docker_relations(table: Table, group: GroupSpec) -> None:
+    mode = group.docker.network_mode
+    if group.ports and not group.partner and (mode == "none" or mode.startswith("container:")):
+        table.error(
+            "network_mode",
+            f"{shown(mode)} publishes no ports, and the group has some",
+            'use "bridge" or "host", or leave the ports out',
+        )
+    if group.docker.memory_swap_bytes and not group.memory_max_bytes:
+        table.error("memory_swap", "has no effect without a limit", "set resources.memory_max")
+
+
+def _on_partition(at_most_one: bool) -> OnPartition:
+    return OnPartition.STOP if at_most_one else OnPartition.KEEP
+
+
+def _lost_after(table: Table) -> int:
+    key, default_ms = "lost_after", _DEFAULT.lost_after_ms
+    value_ms = table.duration_ms(key, default_ms, LOST_AFTER_MS_MIN)
+    if table.ok(key) and value_ms > LOST_AFTER_MS_MAX:
+        table.error(key, f"must be at most {format_duration(LOST_AFTER_MS_MAX)}")
+        return default_ms
+    return value_ms
+
+
+def _program(table: Table, driver: DriverName) -> tuple[str, tuple[str, ...], tuple[str, ...]]:
+    image = table.text(
+        "image",
+        pattern=REFERENCE,
+        accepted='write a reference such as "nginx:1.27", in lower case',
+        chars_max=REFERENCE_CHARS_MAX,
+    )
+    argv = 'write the words of the command: ["python3", "-m", "http.server"]'
+    command = table.texts("command", ARGV_MAX, lines=True, bytes_max=ARGV_BYTES_MAX, accepted=argv)
+    entrypoint = table.texts(
+        "entrypoint", ARGV_MAX, lines=True, bytes_max=ARGV_BYTES_MAX, accepted=argv
+    )
+    if not table.ok("driver"):
+        return image, command, entrypoint
+    if driver is DriverName.DOCKER:
+        if not table.has("image"):
+            hint = 'to run the command without a container, set driver = "process"'
+            table.error("image", "is required by the docker driver", hint if command else "")
+        if entrypoint == ("",) and not command and table.ok("entrypoint", "command"):
+            table.error("entrypoint", "is empty, so the container runs nothing", "add a command")
+    else:
+        if table.ok("command") and not (command and command[0]):
+            table.error("command", "is required by the process driver", argv)
+        if table.has("image"):
+            table.error("image", "the process driver runs a command, not an image")
+        if entrypoint:
+            table.error("entrypoint", "only images have one; put it at the front of command")
+    return image, command, entrypoint
+
+
+def _env(table: Table) -> tuple[dict[str, str | SecretRef], dict[str, str]]:
+    """Values and secrets; and the variables that are addresses of services."""
+    env: dict[str, str | SecretRef] = {}
+    services: dict[str, str] = {}
+    total = 0
+    for name, value in table.entries(ENV_MAX, "variables"):
+        if not _ENV_NAME.fullmatch(name) or len(name) > ENV_NAME_CHARS_MAX:
+            table.error(name, "is not a name for a variable", "accepted: letters, digits and _")
+        elif _ENV_RESERVED.fullmatch(name):
+            table.error(name, "is set by Cube itself")
+        elif isinstance(value, dict):
+            inner = table.inner(name, value)
+            if inner.has("service"):
+                services[name] = inner.text(
+                    "service", pattern=servicename.NAME, accepted=servicename.NAME_ACCEPTED
+                )
+            else:
+                env[name] = SecretRef(
+                    inner.text(
+                        "secret", required=True, pattern=SECRET_NAME, accepted=SECRET_NAME_ACCEPTED
+                    )
+                )
+            inner.close()
+        elif (text := as_text(value)) is None:
+            accepted = "text, a number, {secret = …} or {service = …}"
+            table.error(name, f"must be {accepted}, not {kind(value)}")
+        elif problem := text_problem(text, chars_max=ENV_BYTES_MAX, lines=True):
+            table.error(name, problem)
+        else:
+            env[name] = text
+            total += len(name.encode()) + len(text.encode())
+    if total > ENV_BYTES_MAX:
+        table.errors.add(
+            table.path, f"is {total} bytes long in all; at most {ENV_BYTES_MAX} are accepted"
+        )
+    return env, services
+
+
+def _signal(table: Table, driver: DriverName) -> str:
+    """Empty: the one that the image names."""
+    value = table.raw("stop_signal")
+    is_number = isinstance(value, int) and not isinstance(value, bool)
+    text = shown(value) if is_number else table.text("stop_signal")
+    if not text:
+        return _DEFAULT.stop_signal if driver is DriverName.PROCESS else ""
+    name = signals.signal_name(text)
+    if not name:
+        table.error("stop_signal", f"{shown(text)} is not a signal", signals.ACCEPTED)
+    return name
+
+
+def _depends_on(table: Table) -> tuple[str, ...]:
+    names = table.texts(
+        "depends_on", GROUPS_MAX, pattern=_DEPENDENCY, accepted='write "group" or "job/group"'
+    )
+    for name in sorted(set(names)):
+        if names.count(name) > 1:
+            table.error("depends_on", f"names {name} more than once")
+    return names
+
+
+def _resources(table: Table, driver: DriverName) -> tuple[Resources, int, int, int]:
+    cpu_max = table.cpu_milli("cpu_max", 0)
+    memory_max = table.size_bytes("memory_max", 0)
+    # Where only a limit is given, no more than that is reserved.
+    cpu, memory = _DEFAULT.resources.cpu_milli, _DEFAULT.resources.memory_bytes
+    resources = Resources(
+        cpu_milli=table.cpu_milli("cpu", min(cpu, cpu_max or cpu)),
+        memory_bytes=table.size_bytes("memory", min(memory, memory_max or memory)),
+        disk_bytes=table.size_bytes("disk", _DEFAULT.resources.disk_bytes),
+    )
+    pids = table.integer("pids", _DEFAULT.pids, 1, PIDS_MAX)
+    if cpu_max and cpu_max < resources.cpu_milli and table.ok("cpu", "cpu_max"):
+        table.error(
+            "cpu_max",
+            f"{cpu_max / 1000:g} is less than cpu = {resources.cpu_milli / 1000:g}",
+            "cpu is what is reserved, cpu_max the limit",
+        )
+    if memory_max and memory_max < resources.memory_bytes and table.ok("memory", "memory_max"):
+        table.error(
+            "memory_max",
+            f"{memory_max} bytes are less than memory = {resources.memory_bytes}",
+            "memory is what is reserved, memory_max the limit",
+        )
+    is_too_small = 0 < memory_max < DOCKER_MEMORY_MIN
+    if driver is DriverName.DOCKER and is_too_small and table.ok("memory_max"):
+        table.error("memory_max", "is below 6MiB, the least that Docker accepts as a limit")
+    table.close({"ram": "memory", "mem": "memory", "cpus": "cpu", "memory_limit": "memory_max"})
+    return resources, cpu_max, memory_max, pids
+
+
+def _restart(table: Table, job_type: JobType) -> RestartPolicy:
+    ends = job_type in (JobType.BATCH, JobType.CRON)
+    default = RestartPolicy(policy=RestartCondition.ON_FAILURE if ends else RestartCondition.ALWAYS)
+    delay = table.duration_ms("delay", default.delay_ms)
+    spec = RestartPolicy(
+        policy=table.choice("policy", RestartCondition, default.policy),
+        attempts=table.integer("attempts", default.attempts, 0, ATTEMPTS_MAX),
+        window_ms=table.duration_ms("window", default.window_ms, 1_000),
+        delay_ms=delay,
+        max_delay_ms=table.duration_ms("max_delay", max(delay, default.max_delay_ms)),
+    )
+    _delays(table, spec.delay_ms, spec.max_delay_ms)
+    table.close({"mode": "policy", "condition": "policy", "max_attempts": "attempts"})
+    return spec
+
+
+def _reschedule(table: Table, job_type: JobType) -> ReschedulePolicy:
+    ends = job_type in (JobType.BATCH, JobType.CRON)
+    default = ReschedulePolicy(attempts=1 if ends else 0)
+    delay = table.duration_ms("delay", default.delay_ms)
+    spec = ReschedulePolicy(
+        attempts=table.integer("attempts", default.attempts, 0, ATTEMPTS_MAX),
+        delay_ms=delay,
+        max_delay_ms=table.duration_ms("max_delay", max(delay, default.max_delay_ms)),
+    )
+    _delays(table, spec.delay_ms, spec.max_delay_ms)
+    table.close()
+    return spec
+
+
+def _delays(table: Table, delay_ms: int, max_delay_ms: int) -> None:
+    if max_delay_ms < delay_ms and table.ok("delay", "max_delay"):
+        table.error("max_delay", "is less than delay", "delay doubles up to max_delay")
+
+
+def _update(group: Table, count: int | None, checks: tuple[CheckSpec, ...]) -> UpdatePolicy:
+    """`count` None: as many as there are nodes."""
+    table, default = group.table("update"), _DEFAULT.update
+    min_healthy_ms = table.duration_ms("min_healthy", default.min_healthy_ms)
+    # A start that the checks allow is no failure: the default leaves it twice the time.
+    slowest_ms = max([min_healthy_ms, *(check.start_period_ms for check in checks)])
+    deadline_ms = min(max(default.deadline_ms, 2 * slowest_ms), DURATION_MS_MAX)
+    spec = UpdatePolicy(
+        parallelism=table.integer("parallelism", default.parallelism, 1, COUNT_MAX),
+        order=table.choice("order", UpdateOrder, default.order),
+        min_healthy_ms=min_healthy_ms,
+        deadline_ms=table.duration_ms("deadline", deadline_ms, 1_000),
+        canaries=table.integer("canaries", default.canaries, 0, COUNT_MAX),
+        on_failure=table.choice("on_failure", type(default.on_failure), default.on_failure),
+    )
+    if count is not None and spec.canaries > count and table.ok("canaries"):
+        table.error("canaries", f"{spec.canaries} are more than count = {count}")
+    if spec.min_healthy_ms >= spec.deadline_ms and table.ok("min_healthy", "deadline"):
+        table.error(
+            "min_healthy", "must be less than deadline, or no task is ever healthy in time",
+            f'set deadline = "{format_duration(deadline_ms)}", or leave it out',
+        )  # fmt: skip
+    for position, check in enumerate(checks if table.ok("deadline") else ()):
+        if check.start_period_ms >= spec.deadline_ms:
+            group.errors.add(
+                f"{group.at('checks')}[{position}].start_period",
+                f"must be less than update.deadline = {format_duration(spec.deadline_ms)}, or updates "
+                "with a slow start are rolled back",
+                f'set update.deadline = "{format_duration(deadline_ms)}", or leave it out',
+            )
+    table.close(
+        {"max_parallel": "parallelism", "canary": "canaries", "failure_action": "on_failure"}
+    )
+    return spec
+
+
+def _docker(table: Table, driver: DriverName) -> DockerOptions:
+    if table.raw("docker") in (None, {}):
+        return DockerOptions()
+    if driver is DriverName.PROCESS and table.ok("driver"):
+        docker = table.raw("docker")
+        is_ulimits = isinstance(docker, dict) and set(docker) == {"ulimits"}
+        hint = "write ulimits in the group itself" if is_ulimits else ""
+        table.error("docker", "this group runs with the process driver", hint)
+        return DockerOptions()
+    return read_docker(table.table("docker"))

@@ -1,0 +1,7 @@
+"""The Log port on PySyncObj, mended. See DESIGN.md."""
+
+from cube.raft.log import PySyncObjLog
+from cube.raft.settings import RaftSettings
+from cube.raft.transport.peer_tls import PeerTls
+
+__all__ = ["PeerTls", "PySyncObjLog", "RaftSettings"]

@@ -1,0 +1,211 @@
+"""Applying committed entries, and compacting the journal.
+
+The library applies an entry again when its method or a callback raises an exception. Here the index
+advances before any caller is told, and an exception of the replica ends the process: it is a bug, and the
+members would differ if this one continued.
+
+A received snapshot is loaded on a separate thread. Meanwhile this member stores and acknowledges later
+entries; it applies them when the snapshot is loaded.
+"""
+
+from __future__ import annotations
+
+import logging
+import threading
+import zlib
+from collections import defaultdict
+from collections.abc import Callable
+from typing import BinaryIO
+
+from cube.ports.log import Committed, Replica
+from cube.raft.commands import KIND_DATA, kind_of, split
+from cube.raft.configuration import Configuration
+from cube.raft.directory import align_journal
+from cube.raft.library import Callback, Reason, monotonic
+from cube.raft.member import Member
+from cube.raft.storage.snapshots import SnapshotHeader, SnapshotStore
+
+logger = logging.getLogger(__name__)
+
+# Entries applied in one turn, and for how long: a large one takes a tenth of a second, and peers that hear
+# nothing for long elect another leader.
+APPLY_BATCH_MAX = 2_000
+APPLY_S_MAX = 0.02
+# The journal is compacted at this size, however few entries it has.
+JOURNAL_BYTES_MAX = 64 << 20
+# Total size of the entries that stay in the journal though the snapshot covers them.
+TAIL_BYTES_MAX = 4 << 20
+
+
+class Applier:
+    """Applies committed entries to the replica in order, and tells the callers that wait for them."""
+
+    def __init__(
+        self,
+        member: Member,
+        snapshots: SnapshotStore,
+        replica: Replica,
+        on_voters_committed: Callable[[], None],
+    ) -> None:
+        self._member = member
+        self._journal = member.journal
+        self._snapshots = snapshots
+        self._replica = replica
+        self._on_voters_committed = on_voters_committed
+        # By index: callers that wait for the entry there, each with the term that it must have.
+        self._waiting: defaultdict[int, list[tuple[int, Callback]]] = defaultdict(list)
+        self._loader: threading.Thread | None = None
+        self._loading_index = 0  # of the snapshot that is being loaded
+        self._is_loaded = False  # set by the loader at its end
+        self._load_error: Exception | None = None
+
+    def recover(self, data: bytes | None) -> None:
+        """Loads the snapshot, if there is one, and applies what is known to be committed."""
+        if data is not None:
+            index = self._snapshots.index
+            self._replica.load(data, index)
+            self._member.applied_to(index)
+        while self._member.applied_index < self._member.commit_index:
+            self.apply_committed()
+
+    def wait_for(self, index: int, term: int, settle: Callback) -> None:
+        """Tells `settle` what becomes of the entry of `term` at `index`."""
+        self._waiting[index].append((term, settle))
+
+    def apply_committed(self) -> bool:
+        """True when entries were applied: a leader then tells its followers at once."""
+        if self.is_loading and not self._finish_loading():
+            return False
+        member, journal, waiting = self._member, self._journal, self._waiting
+        first = member.applied_index + 1
+        count = min(member.commit_index + 1 - first, APPLY_BATCH_MAX)
+        if count <= 0:
+            return False
+        position = first - journal.first_index
+        deadline = monotonic() + APPLY_S_MAX
+        for command, index, term in journal.entries()[position : position + count]:
+            result = self._apply(command, index, term)
+            member.applied_to(index)
+            for wanted_term, settle in waiting.pop(index, ()):
+                if wanted_term == term:
+                    settle(Committed(index, term, result), Reason.SUCCESS)
+                else:
+                    settle(None, Reason.DISCARDED)
+            if monotonic() > deadline:
+                break
+        if first <= member.configuration.last_index <= member.applied_index:
+            self._on_voters_committed()
+        return True
+
+    def _apply(self, command: bytes, index: int, term: int) -> object:
+        if kind_of(command) != KIND_DATA:
+            return None
+        at_ms, data = split(command)
+        return self._replica.apply(index, term, at_ms, data)
+
+    # --- a snapshot that another member has sent
+
+    def install_snapshot(self) -> None:
+        """Takes over the received snapshot if it is ahead of this member, and starts to load it. Changes
+        nothing when it raises OSError."""
+        member, header = self._member, self._snapshots.header
+        if header is None or header.index <= member.commit_index:
+            return
+        self.end_loading()  # of an older snapshot: only one thread may use the replica
+        data = self._snapshots.open_data()
+        logger.info("raft_snapshot_installed index=%d term=%d", header.index, header.term)
+        align_journal(self._journal, header)
+        kept = member.configuration.cut_from(self._journal.last_index + 1).rebased(header.index)
+        member.set_configuration(Configuration(frozenset(header.voters), kept.changes))
+        member.commit_to(header.index)
+        for index in [index for index in self._waiting if index <= header.index]:
+            for _, settle in self._waiting.pop(index):
+                settle(None, Reason.UNKNOWN_OUTCOME)
+        self._start_loading(data, header.index)
+
+    def _start_loading(self, file: BinaryIO, index: int) -> None:
+        def load() -> None:
+            try:
+                with file:
+                    self._replica.load(file.read(), index)
+            except Exception as error:  # noqa: BLE001 - raised on the Raft thread
+                self._load_error = error
+            self._is_loaded = True
+            self._member.wake()
+
+        self._loading_index, self._is_loaded = index, False
+        self._loader = threading.Thread(target=load, name="cube-raft-load", daemon=True)
+        self._loader.start()
+
+    @property
+    def is_loading(self) -> bool:
+        """A received snapshot is being loaded, and nothing is applied."""
+        return self._loader is not None
+
+    def _finish_loading(self) -> bool:
+        """False while the loader is at work."""
+        if not self._is_loaded:
+            return False
+        self.end_loading()
+        self._on_voters_committed()
+        return True
+
+    def end_loading(self) -> None:
+        """Waits for the loader, if there is one, and raises its exception."""
+        if self._loader is not None:
+            self._loader.join()
+            if self._load_error is not None:
+                raise self._load_error  # each time: nothing may be applied any more
+            self._loader = None
+            self._member.applied_to(self._loading_index)
+
+
+class Compaction:
+    """Writes a snapshot now and then, and drops the journal up to shortly before it."""
+
+    def __init__(self, member: Member, snapshots: SnapshotStore, replica: Replica) -> None:
+        self._member = member
+        self._journal = member.journal
+        self._snapshots = snapshots
+        self._replica = replica
+        every = member.settings.snapshot_every
+        self._every = every + zlib.crc32(member.address.encode()) % (every // 2)
+        self._is_forced = False
+
+    def force(self) -> None:
+        self._is_forced = True
+
+    def step(self) -> None:
+        snapshots, applied_index = self._snapshots, self._member.applied_index
+        if snapshots.is_encoding:
+            try:
+                finished = snapshots.finish()
+            except OSError as error:
+                self._journal.fail(error)
+                return
+            if finished is not None:
+                self._trim_behind(finished.index)
+            return
+        new_entries = applied_index - snapshots.index
+        is_due = new_entries >= self._every or (
+            new_entries > 0 and (self._is_forced or self._journal.bytes_on_disk > JOURNAL_BYTES_MAX)
+        )
+        if is_due and applied_index > self._journal.first_index and snapshots.may_encode:
+            self._is_forced = False
+            voters = tuple(sorted(self._member.configuration.at(applied_index)))
+            header = SnapshotHeader(applied_index, self._journal.term_at(applied_index), voters)
+            snapshots.start_encoding(header, self._replica.dump(), self._member.wake)
+
+    def _trim_behind(self, index: int) -> None:
+        journal = self._journal
+        keep_from = max(journal.first_index, index - self._member.settings.snapshot_tail)
+        tail = journal.entries()[keep_from - journal.first_index : index - journal.first_index]
+        size = 0
+        for command, entry_index, _ in reversed(tail):
+            size += len(command)
+            if size > TAIL_BYTES_MAX:
+                keep_from = entry_index + 1
+                break
+        journal.trim_to(keep_from)
+        self._member.set_configuration(self._member.configuration.rebased(index))
+        logger.info("raft_compacted snapshot=%d journal_from=%d", index, keep_from)

@@ -1,0 +1,122 @@
+"""A member's directory: `member`, `journal/`, `snapshot` and `lock`, and how to open them as a unit."""
+
+from __future__ import annotations
+
+import fcntl
+import os
+from pathlib import Path
+
+import msgspec
+
+from cube.adapters.file_disk import write_atomically
+from cube.model.errors import BadConfig, BadPacket, ConfigError, Unavailable
+from cube.raft.commands import KIND_MEMBERS, decode_members, kind_of
+from cube.raft.configuration import Configuration
+from cube.raft.settings import RaftSettings
+from cube.raft.storage.journal import FileJournal
+from cube.raft.storage.snapshots import SnapshotHeader
+
+MEMBER = "member"
+JOURNAL = "journal"
+SNAPSHOT = "snapshot"
+
+
+class MemberFile(msgspec.Struct, frozen=True):
+    """`member`: how this member was created. JSON, one object.
+
+    `founders` counts only until the log itself names the voters. A joining member is not among its
+    founders, so it cannot elect itself. `lineage` changes when the cluster is recovered or restored;
+    members of different lineages ignore each other.
+    """
+
+    address: str
+    founders: tuple[str, ...]
+    joining: bool
+    lineage: str = ""
+    version: int = 1
+
+
+def lock(directory: Path) -> int:
+    """Locks the directory until the returned descriptor is closed. Raises Unavailable when another process
+    has locked it, OSError."""
+    fd = os.open(directory / "lock", os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
+    try:
+        fcntl.flock(fd, fcntl.LOCK_EX | fcntl.LOCK_NB)
+    except OSError:
+        os.close(fd)
+        raise Unavailable(f"{directory} is in use by another process") from None
+    return fd
+
+
+def open_journal(path: Path, header: SnapshotHeader | None, settings: RaftSettings) -> FileJournal:
+    """Opens the journal after the snapshot of `header`. Raises BadPacket when entries are missing
+    between them."""
+    journal = FileJournal(path, fsync=settings.fsync, segment_bytes=settings.segment_bytes)
+    continue_snapshot(journal, header, path)
+    return journal
+
+
+def continue_snapshot(journal: FileJournal, header: SnapshotHeader | None, path: Path) -> None:
+    """Raises BadPacket when entries are missing between them."""
+    if header is not None:
+        align_journal(journal, header)
+        journal.setRaftCommitIndex(max(journal.getRaftCommitIndex(), header.index))
+    elif journal.first_index != 1:
+        raise BadPacket(f"{path} continues a snapshot that is missing")
+
+
+def align_journal(journal: FileJournal, header: SnapshotHeader) -> None:
+    """Makes the journal continue the snapshot, and keeps later entries if they belong to the same log.
+
+    Raises BadPacket for a journal that starts after the snapshot's end: the entries between them are lost.
+    """
+    if journal.first_index > header.index:
+        raise BadPacket(
+            f"the journal starts at {journal.first_index}, its snapshot ends at {header.index}"
+        )
+    is_continued = (
+        header.index <= journal.last_index and journal.term_at(header.index) == header.term
+    )
+    if not is_continued:
+        journal.reset(header.index, header.term)
+
+
+def open_configuration(
+    journal: FileJournal, header: SnapshotHeader | None, founders: frozenset[str]
+) -> Configuration:
+    """The voters according to snapshot and journal, or else the `founders`."""
+    configuration = Configuration(frozenset(header.voters) if header is not None else founders)
+    covered = header.index if header is not None else 0
+    for command, index, _ in journal.entries():
+        if index > covered and kind_of(command) == KIND_MEMBERS:
+            configuration = configuration.appended(index, decode_members(command))
+    return configuration
+
+
+def read_member(path: Path) -> MemberFile:
+    """Raises BadPacket, OSError."""
+    try:
+        return msgspec.json.decode(path.read_bytes(), type=MemberFile)
+    except msgspec.MsgspecError as error:
+        raise BadPacket(f"{path} cannot be read: {error}") from None
+
+
+def write_member(path: Path, member: MemberFile) -> None:
+    """Writes it durably. Raises OSError."""
+    write_atomically(path, msgspec.json.encode(member))
+
+
+def open_member(
+    path: Path, address: str, members: tuple[str, ...], *, joining: bool, lineage: str
+) -> MemberFile:
+    """Reads the file. The arguments count only if there is none yet."""
+    if not path.exists():
+        founders = set(members) - {address} if joining else {*members, address}
+        member = MemberFile(address, tuple(sorted(founders)), joining, lineage)
+        write_member(path, member)
+        return member
+    member = read_member(path)
+    if member.address != address:
+        problem = f"this data directory belongs to Raft address {member.address}"
+        raise BadConfig([ConfigError("bind.raft", problem, f"start it with {member.address}")])
+    return member

@@ -1,0 +1,231 @@
+"""Answering learners and other members that fetch the log.
+
+Answers contain committed entries only. These are the same on every member, so any member may answer,
+and nobody has to take an entry back. Members that ask for the same entries get the same encoded bytes.
+
+This runs on the caller's event loop. The Raft thread leaves a View after each turn. The entries of a
+View are the journal's own list, read without a lock: its committed part never changes, compaction
+replaces the list as a whole, and the interpreter copies a slice in one step.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Sequence
+from pathlib import Path
+from typing import Annotated
+
+import msgspec
+
+from cube.model.errors import BadPacket, Unavailable
+from cube.ports.log import FEED_BYTES_MAX, FOLLOWERS_MAX, LogPosition
+from cube.raft.commands import (
+    ADDRESS_CHARS_MAX,
+    KIND_DATA,
+    KIND_MEMBERS,
+    KIND_NO_OP,
+    decode_members,
+    kind_of,
+    split,
+)
+from cube.raft.library import Entry
+from cube.raft.storage.snapshots import SnapshotPieces
+
+# In one answer: enough for a learner to catch up in a few rounds, and little enough that a hundred slow
+# readers fit into memory.
+ANSWER_ENTRIES_MAX = 5_000
+ANSWER_ENTRY_BYTES_MAX = 1 << 20
+# The asker learns this often that this member is alive.
+WAIT_MS_MAX = 5_000
+# Encoded answers that are kept for other members.
+ANSWERS_KEPT = 4
+
+_Index = Annotated[int, msgspec.Meta(ge=0)]
+_Address = Annotated[str, msgspec.Meta(max_length=ADDRESS_CHARS_MAX)]
+_KINDS = (KIND_DATA, KIND_NO_OP, KIND_MEMBERS)
+
+
+class Office(msgspec.Struct, frozen=True):
+    """Leadership, as the answering member knows it; `leader` is empty if unknown. `is_current`: that
+    member hears the leader and is not far behind it. `cluster` includes the lineage; nobody takes
+    entries of another one."""
+
+    term: _Index
+    leader: _Address
+    is_current: bool
+    cluster: _Address
+
+    def __str__(self) -> str:
+        return f"{self.term} {self.leader} {int(self.is_current)}"
+
+
+class Entries(msgspec.Struct, frozen=True, tag=True):
+    """`entries` are committed, and follow (previous_index, previous_term)."""
+
+    office: Office
+    commit_index: _Index
+    previous_index: _Index
+    previous_term: _Index
+    entries: list[tuple[bytes, _Index, _Index]]
+
+
+class Piece(msgspec.Struct, frozen=True, tag=True):
+    """A part of the snapshot at `index`."""
+
+    office: Office
+    index: _Index
+    offset: _Index
+    is_last: bool
+    data: bytes
+
+
+Answer = Entries | Piece
+_encoder = msgspec.msgpack.Encoder()
+_decoder: msgspec.msgpack.Decoder[Answer] = msgspec.msgpack.Decoder(Answer)
+
+
+def decode_answer(data: bytes) -> Answer:
+    """Raises BadPacket for bytes that are not a valid answer."""
+    if len(data) > FEED_BYTES_MAX:
+        raise BadPacket(f"an answer of {len(data)} bytes")
+    try:
+        answer = _decoder.decode(data)
+    except (msgspec.MsgspecError, ValueError, TypeError, RecursionError) as error:
+        raise BadPacket(f"an answer cannot be read: {error}") from None
+    if isinstance(answer, Entries):
+        index, term = answer.previous_index, answer.previous_term
+        for command, entry_index, entry_term in answer.entries:
+            index += 1
+            if entry_index != index or entry_term < term or kind_of(command) not in _KINDS:
+                raise BadPacket(f"an answer has no entry where {index} should be")
+            term = entry_term
+            if kind_of(command) == KIND_MEMBERS:
+                decode_members(command)
+            elif kind_of(command) == KIND_DATA:
+                split(command)
+        if index > answer.commit_index:
+            raise BadPacket("an answer has entries that are not committed")
+    return answer
+
+
+class View(msgspec.Struct, frozen=True):
+    """A member's log after a turn of its thread."""
+
+    office: Office
+    commit_index: int
+    entries: Sequence[Entry]
+    fault: str
+
+
+class LogFeed:
+    """Belongs to the caller's loop. The Raft thread uses `view` and `is_awaited`."""
+
+    def __init__(self, directory: Path) -> None:
+        """`directory` has the member's snapshot."""
+        self.view: View | None = None
+        self._pieces = SnapshotPieces(directory / "snapshot")
+        self._reading = asyncio.Lock()  # one piece at a time, to spare disk and memory
+        self._waiting = 0
+        self._news = asyncio.Event()
+        self._answers: dict[tuple[object, ...], bytes] = {}
+        self._is_closed = False
+
+    @property
+    def is_awaited(self) -> bool:
+        return self._waiting > 0
+
+    def on_news(self) -> None:
+        """`view` has changed: waiting members may get an answer."""
+        news, self._news = self._news, asyncio.Event()
+        news.set()
+
+    def close(self) -> None:
+        self._is_closed = True
+        self.on_news()
+        self._pieces.close()
+
+    async def feed(self, position: LogPosition, wait_ms: int) -> bytes:
+        """See cube.ports.log.Log."""
+        if self._waiting >= FOLLOWERS_MAX:
+            raise Unavailable(f"{FOLLOWERS_MAX} members follow this one already")
+        now_s = asyncio.get_running_loop().time
+        deadline_s = now_s() + min(wait_ms, WAIT_MS_MAX) / 1000
+        self._waiting += 1
+        try:
+            while True:
+                news = self._news
+                answer = await self._answer(position, is_late=now_s() >= deadline_s)
+                if answer is not None:
+                    return answer
+                try:
+                    async with asyncio.timeout_at(deadline_s):
+                        await news.wait()
+                except TimeoutError:
+                    continue
+        finally:
+            self._waiting -= 1
+
+    async def _answer(self, position: LogPosition, *, is_late: bool) -> bytes | None:
+        """None if there is no news, and time left to wait for some."""
+        view = self.view
+        if view is None or self._is_closed:
+            raise Unavailable("the log is not running")
+        if view.fault:
+            raise Unavailable(view.fault)
+        entries = view.entries
+        first_index = entries[0][1]
+        if position.index > view.commit_index:
+            if is_late:
+                raise Unavailable(
+                    f"this member has {view.commit_index}, and not yet {position.index}"
+                )
+            return None
+        if position.index < first_index or (
+            position.snapshot and self._pieces.has(position.snapshot)
+        ):
+            return await self._piece(view, position)
+        start = position.index - first_index
+        if entries[start][2] != position.term:
+            raise Unavailable(
+                f"entry {position.index} is of another term here; one of the two nodes has an older disk"
+            )
+        if (
+            position.index == view.commit_index
+            and position.office == str(view.office)
+            and not is_late
+        ):
+            return None
+        end = view.commit_index - first_index + 1
+        return self._encode(view, position, _cut(entries[start + 1 : end][:ANSWER_ENTRIES_MAX]))
+
+    def _encode(self, view: View, position: LogPosition, entries: list[Entry]) -> bytes:
+        key = (position.index, position.term, len(entries), view.commit_index, view.office)
+        answer = self._answers.get(key)
+        if answer is None:
+            answer = _encoder.encode(
+                Entries(view.office, view.commit_index, position.index, position.term, entries)
+            )
+            while len(self._answers) >= ANSWERS_KEPT:
+                del self._answers[next(iter(self._answers))]
+            self._answers[key] = answer
+        return answer
+
+    async def _piece(self, view: View, position: LogPosition) -> bytes:
+        async with self._reading:
+            try:
+                index, offset, data, is_last = await asyncio.to_thread(
+                    self._pieces.read, position.snapshot, position.offset
+                )
+            except (OSError, BadPacket) as error:
+                raise Unavailable(f"the snapshot cannot be read: {error}") from None
+        return _encoder.encode(Piece(view.office, index, offset, is_last, data))
+
+
+def _cut(entries: Sequence[Entry]) -> list[Entry]:
+    """As many as fit into an answer, but at least one."""
+    size = 0
+    for number, entry in enumerate(entries):
+        size += len(entry[0])
+        if size > ANSWER_ENTRY_BYTES_MAX and number:
+            return list(entries[:number])
+    return list(entries)

@@ -1,0 +1,373 @@
+"""PySyncObjLog: the Log port, on the caller's event loop. thread.py does the work."""
+
+from __future__ import annotations
+
+import asyncio
+import functools
+import logging
+import os
+from collections.abc import Callable
+from pathlib import Path
+
+from cube.model.errors import BadPacket, OutcomeUnknown, Unavailable
+from cube.ports.log import (
+    ENTRY_BYTES_MAX,
+    Committed,
+    LogPosition,
+    LogStatus,
+    LogStopped,
+    Progress,
+    RaftRole,
+    Replica,
+    Taken,
+)
+from cube.raft.commands import NO_OP, unstamped
+from cube.raft.feeding import LogFeed, decode_answer
+from cube.raft.library import Callback, Reason, monotonic
+from cube.raft.membership import Change
+from cube.raft.node import RaftNode
+from cube.raft.proposing import Submission
+from cube.raft.settings import RaftSettings
+from cube.raft.thread import RaftThread
+from cube.raft.transfer import Transfer
+from cube.raft.transport.peer_tls import PeerTls
+from cube.raft.transport.sockets import Find
+
+logger = logging.getLogger(__name__)
+
+# How long stop() tries to transfer leadership first.
+STOP_TRANSFER_MS = 1_000
+# The Raft thread answers each request by its deadline. This much later it counts as hanging.
+BACKSTOP_MS = 1_000
+# For storing one answer of another member.
+TAKE_MS = 60_000
+# Between two attempts of a barrier while there is no leader.
+BARRIER_RETRY_MS = 25
+EXIT_CODE_BUG = 70  # EX_SOFTWARE
+
+# The command was not applied, and never will be.
+_REFUSED = {
+    Reason.QUEUE_FULL: "the queue is full",
+    Reason.MISSING_LEADER: "no leader",
+    Reason.DISCARDED: "another leader's entry took its place",
+    Reason.NOT_LEADER: "the leader changed",
+    Reason.REQUEST_DENIED: "refused",
+}
+# The command may have been applied.
+_UNKNOWN = {
+    Reason.LEADER_CHANGED: "the leader was lost on the way",
+    Reason.UNKNOWN_OUTCOME: "the log moved on while it was being sent",
+}
+
+
+def end_process(error: BaseException) -> None:
+    """The default for `on_fatal`. A member that could not apply an entry must not go on."""
+    logging.shutdown()
+    os._exit(EXIT_CODE_BUG)
+
+
+class _Pending:
+    """A caller that waits for the Raft thread. `withdraw` returns True if the thread has not taken its
+    command yet, and never will."""
+
+    __slots__ = ("_thread", "future", "withdraw")
+
+    def __init__(self, thread: RaftThread, future: asyncio.Future[object]) -> None:
+        self._thread = thread
+        self.future = future
+        self.withdraw: Callable[[], bool] = lambda: False
+
+    def settle(self, result: object, reason: int) -> None:
+        """On the Raft thread."""
+        self._thread.settle((self._finish, result, reason))
+
+    def _finish(self, result: object, reason: int) -> None:
+        if self.future.done():
+            return
+        if reason == Reason.SUCCESS:
+            self.future.set_result(result)
+        elif reason in _REFUSED:
+            self.future.set_exception(Unavailable(_REFUSED[reason]))
+        else:
+            self.future.set_exception(OutcomeUnknown(_UNKNOWN[reason]))
+
+    def give_up(self, if_waiting: str, if_unknown: str) -> None:
+        """The caller waits no longer."""
+        if self.future.done():
+            return
+        if self.withdraw():
+            self.future.set_exception(Unavailable(if_waiting))
+        else:
+            self.future.set_exception(OutcomeUnknown(if_unknown))
+
+
+class PySyncObjLog:
+    """See cube.ports.log.Log for the contract of every method.
+
+    `members` are the other founders, or the members that a joining one listens to. They count only until
+    the log itself names the voters. `joining` holds until the member's own addition is committed, across
+    restarts. `cluster` and `lineage` keep members of different clusters apart, and members of different
+    histories of one cluster; `lineage` counts the first time only. `stamp` and `on_fatal` are called on
+    the Raft thread. `on_fatal` means that the replica or this adapter has a bug, and that the log is dead.
+
+    With `tls` every connection is TLS 1.3 with certificates on both sides. Without it the member talks on
+    loopback only, and any process on this host can pose as a peer.
+
+    `address` is the member's permanent name: the address at which it was first reachable. `at` is its
+    present address, if that differs. `listen_at` is where it listens, if others dial another address:
+    0.0.0.0, or the target of a port forwarding. `find` returns present addresses of other members.
+    """
+
+    def __init__(
+        self,
+        address: str,
+        *,
+        data_dir: Path,
+        replica: Replica,
+        stamp: Callable[[], int],
+        members: tuple[str, ...] = (),
+        settings: RaftSettings | None = None,
+        joining: bool = False,
+        cluster: str = "",
+        on_fatal: Callable[[BaseException], None] = end_process,
+        tls: PeerTls | None = None,
+        listen_at: str | None = None,
+        lineage: str = "",
+        at: str | None = None,
+        find: Find = lambda _member: (),
+    ) -> None:
+        self._address = address
+        self._data_dir = data_dir
+        self._feed = LogFeed(data_dir)
+        self._thread = RaftThread(
+            functools.partial(
+                RaftNode,
+                address,
+                members=members,
+                directory=data_dir,
+                replica=replica,
+                stamp=stamp,
+                settings=settings or RaftSettings(),
+                joining=joining,
+                cluster=cluster,
+                tls=tls,
+                listen_at=listen_at,
+                lineage=lineage,
+                at=at,
+                find=find,
+            ),
+            self._feed,
+            on_status=self._on_status,
+            on_end=self._on_end,
+            on_fatal=on_fatal,
+        )
+        self._watchers: list[Callable[[LogStatus], None]] = []
+        self._pending: set[_Pending] = set()
+        self._committing = 0  # callers in _commit()
+        self._barrier_next: asyncio.Task[int | None] | None = None
+        self._barrier_current: asyncio.Task[int | None] | None = None
+
+    # --- life
+
+    async def start(self) -> None:
+        """Raises Unavailable (port or directory in use, full disk), BadConfig, BadPacket (damage)."""
+        try:
+            await self._thread.start()
+        except OSError as error:
+            where = f"cannot open the log in {self._data_dir}"
+            raise Unavailable(f"{where}: {error.strerror or error}") from None
+
+    async def stop(self) -> None:
+        if self._thread.is_running and self.status().role is RaftRole.LEADER:
+            try:
+                await self.transfer_leadership(STOP_TRANSFER_MS)
+            except (Unavailable, OutcomeUnknown) as error:
+                logger.info("raft_stopped_without_handover reason=%s", error)
+        self._feed.close()
+        await self._thread.stop()
+        for task in (self._barrier_current, self._barrier_next):
+            if task is not None:
+                await asyncio.gather(task, return_exceptions=True)
+
+    @property
+    def turns(self) -> int:
+        """Turns of the Raft thread so far. The thread is alive as long as they grow."""
+        return self._thread.turns
+
+    # --- the Log port
+
+    async def propose(self, data: bytes, timeout_ms: int) -> Committed:
+        if len(data) > ENTRY_BYTES_MAX:
+            raise Unavailable(f"an entry is at most {ENTRY_BYTES_MAX} bytes, not {len(data)}")
+        return await self._commit(unstamped(data), timeout_ms)
+
+    async def barrier(self, timeout_ms: int) -> int:
+        """Callers that come while a barrier is on its way share the next one."""
+        deadline = monotonic() + timeout_ms / 1000
+        while (left_s := deadline - monotonic()) > 0:
+            if self._barrier_next is None:
+                self._barrier_next = asyncio.create_task(self._run_barrier(int(left_s * 1000)))
+            waiting = self._barrier_next
+            await asyncio.wait([waiting], timeout=left_s)
+            if not waiting.done():
+                break
+            index = waiting.result()
+            if index is not None:
+                return index
+            if not self._thread.is_running:
+                break
+        raise Unavailable(self.status().fault or "no leader responded in time")
+
+    def status(self) -> LogStatus:
+        return self._thread.status
+
+    def watch(self, callback: Callable[[LogStatus], None]) -> None:
+        self._watchers.append(callback)
+
+    def position(self) -> LogPosition:
+        return self._thread.position
+
+    def is_awaited(self) -> bool:
+        return self._committing > 0
+
+    async def feed(self, position: LogPosition, wait_ms: int) -> bytes:
+        self._living_node()
+        return await self._feed.feed(position, wait_ms)
+
+    async def take(self, source: str, answer: bytes) -> Taken:
+        decoded = decode_answer(answer)
+        if self.status().fault:
+            raise Unavailable(self.status().fault)
+
+        def take(node: RaftNode, settle: Callback) -> None:
+            try:
+                settle(node.learner.take(source, decoded), Reason.SUCCESS)
+            except BadPacket as error:
+                settle(error, Reason.SUCCESS)
+
+        try:
+            taken = await self._call(take, TAKE_MS)
+        except OutcomeUnknown as error:
+            raise Unavailable(f"an answer could not be stored: {error}") from None
+        if isinstance(taken, BadPacket):
+            raise taken
+        assert isinstance(taken, Taken)
+        return taken
+
+    def progress(self) -> tuple[Progress, ...]:
+        return self._thread.progress
+
+    async def add_voter(self, address: str, timeout_ms: int) -> None:
+        await self._change(address, timeout_ms, is_addition=True)
+
+    async def remove_voter(self, address: str, timeout_ms: int) -> None:
+        if address == self._address:
+            raise Unavailable("a leader cannot remove itself: transfer leadership first")
+        await self._change(address, timeout_ms, is_addition=False)
+
+    async def transfer_leadership(self, timeout_ms: int, to: str | None = None) -> None:
+        deadline = monotonic() + timeout_ms / 1000
+
+        def request(node: RaftNode, settle: Callback) -> None:
+            node.transfer.request(Transfer(deadline, settle, to))
+
+        await self._call(request, timeout_ms)
+
+    # --- besides the port
+
+    def recheck_peers(self) -> None:
+        """Soon closes connections to nodes that were removed or now have another address. Call it on the
+        loop that called start(), whenever that may have changed."""
+        # A restart applies the log only up to the noted index, and would admit those nodes again.
+        self._thread.call(lambda node: node.journal.note_commit_index())
+        self._thread.call(lambda node: node.transport.recheck_peers())
+
+    async def compact(self) -> None:
+        """Starts a snapshot soon."""
+        self._thread.call(lambda node: node.compaction.force())
+
+    # --- on the caller's loop
+
+    async def _commit(self, command: bytes, timeout_ms: int) -> Committed:
+        node = self._living_node()
+        if self.status().fault:
+            raise Unavailable(self.status().fault)
+        pending = self._new_pending()
+        submission, queue = Submission(command, pending.settle), node.proposals.queue
+        pending.withdraw = functools.partial(queue.withdraw, submission)
+        if not queue.put(submission):
+            self._pending.discard(pending)
+            raise Unavailable(_REFUSED[Reason.QUEUE_FULL])
+        node.member.wake()
+        # A third of what asyncio.timeout() costs, and this is the way of every write.
+        deadline = pending.future.get_loop().call_later(
+            timeout_ms / 1000,
+            pending.give_up,
+            "it was still waiting at its deadline",
+            "no outcome before the deadline",
+        )
+        self._committing += 1
+        try:
+            committed = await pending.future
+        finally:
+            deadline.cancel()
+            self._committing -= 1
+            self._pending.discard(pending)
+        assert isinstance(committed, Committed)
+        return committed
+
+    async def _change(self, address: str, timeout_ms: int, *, is_addition: bool) -> None:
+        deadline = monotonic() + timeout_ms / 1000
+
+        def request(node: RaftNode, settle: Callback) -> None:
+            node.membership.request(Change(address, deadline, settle, is_addition=is_addition))
+
+        await self._call(request, timeout_ms)
+
+    async def _call(self, request: Callable[[RaftNode, Callback], None], timeout_ms: int) -> object:
+        self._living_node()
+        pending = self._new_pending()
+        self._thread.call(lambda node: request(node, pending.settle))
+        try:
+            async with asyncio.timeout((timeout_ms + BACKSTOP_MS) / 1000):
+                return await pending.future
+        except TimeoutError:
+            raise OutcomeUnknown("no outcome before the deadline") from None
+        finally:
+            self._pending.discard(pending)
+
+    async def _run_barrier(self, timeout_ms: int) -> int | None:
+        """The index of a new barrier entry; None when no leader answered. A barrier changes nothing, so it
+        may be repeated at will."""
+        deadline = monotonic() + timeout_ms / 1000
+        if self._barrier_current is not None:
+            await asyncio.wait([self._barrier_current])
+        self._barrier_current, self._barrier_next = self._barrier_next, None
+        while True:
+            left_ms = int((deadline - monotonic()) * 1000)
+            try:
+                return (await self._commit(NO_OP, max(left_ms, 1))).index
+            except (Unavailable, OutcomeUnknown):
+                if left_ms <= BARRIER_RETRY_MS or not self._thread.is_running:
+                    return None
+            await asyncio.sleep(BARRIER_RETRY_MS / 1000)
+
+    def _living_node(self) -> RaftNode:
+        node = self._thread.node
+        if node is None or not self._thread.is_running:
+            raise LogStopped("the log is not running")
+        return node
+
+    def _new_pending(self) -> _Pending:
+        pending = _Pending(self._thread, asyncio.get_running_loop().create_future())
+        self._pending.add(pending)
+        return pending
+
+    def _on_status(self, status: LogStatus) -> None:
+        for watcher in self._watchers:
+            watcher(status)
+
+    def _on_end(self) -> None:
+        """The thread has ended: it will answer nobody."""
+        for pending in list(self._pending):
+            pending.give_up("the log is stopping", "the log is stopping")

@@ -1,0 +1,134 @@
+"""Changing the voters, one at a time.
+
+The library makes several changes at once. Here they queue: a change is appended when the one before it is
+committed, and so is the leader's own first entry.
+The library adds voters that are down, which can cost the quorum. Here a new voter gets the log first, and
+the vote afterwards. Meanwhile the leader sends it entries as to a follower, and does not count it.
+A leader cannot remove itself; it has to transfer leadership first.
+"""
+
+from __future__ import annotations
+
+from collections import deque
+
+from cube.ports.log import Progress
+from cube.raft.commands import MEMBERS_MAX, encode_members
+from cube.raft.library import Callback, Peer, Reason, monotonic
+from cube.raft.member import Member
+from cube.raft.proposing import Proposals
+from cube.raft.replication import Replication
+
+CHANGES_WAITING_MAX = 64
+# A newcomer this close to the end of the log has caught up: the rest fits into a message or two.
+CATCH_UP_ENTRIES_MAX = 100
+# The thread wakes this often while changes wait.
+STEP_S = 0.025
+
+
+class Change:
+    """Adds or removes the voter `address`. `deadline` is on the library's clock."""
+
+    __slots__ = ("_settle", "address", "deadline", "is_addition", "is_appended", "is_settled")
+
+    def __init__(
+        self, address: str, deadline: float, settle: Callback, *, is_addition: bool
+    ) -> None:
+        self.address = address
+        self.deadline = deadline
+        self.is_addition = is_addition
+        self.is_appended = False
+        self.is_settled = False
+        self._settle = settle
+
+    def settle(self, result: object, reason: int) -> None:
+        if not self.is_settled:
+            self.is_settled = True
+            self._settle(result, reason)
+
+
+class Membership:
+    """Makes the requested changes of the voters."""
+
+    def __init__(self, member: Member, replication: Replication, proposals: Proposals) -> None:
+        self._member = member
+        self._replication = replication
+        self._proposals = proposals
+        self._changes: deque[Change] = deque()
+
+    @property
+    def is_changing(self) -> bool:
+        return bool(self._changes)
+
+    def request(self, change: Change) -> None:
+        if len(self._changes) >= CHANGES_WAITING_MAX:
+            change.settle(None, Reason.QUEUE_FULL)
+        else:
+            self._changes.append(change)
+
+    def step(self) -> None:
+        """Advances the first waiting change, if possible."""
+        member, changes, now = self._member, self._changes, monotonic()
+        while changes:
+            change = changes[0]
+            if not change.is_settled and (not member.is_leader or now > change.deadline):
+                reason = Reason.REQUEST_DENIED if member.is_leader else Reason.NOT_LEADER
+                change.settle(None, Reason.UNKNOWN_OUTCOME if change.is_appended else reason)
+            if not change.is_settled and not change.is_appended:
+                self._step_change(change)
+            if not change.is_settled:
+                break
+            changes.popleft()
+        if member.newcomers:
+            member.keep_newcomers(frozenset(c.address for c in changes if c.is_addition))
+
+    def _step_change(self, change: Change) -> None:
+        member = self._member
+        if (
+            member.configuration.last_index > member.commit_index
+            or member.no_op_index is None
+            or member.applied_index < member.no_op_index
+        ):
+            return
+        current = member.configuration.current
+        if (change.address in current) == change.is_addition:
+            change.settle(None, Reason.SUCCESS)
+        elif (not change.is_addition and change.address == member.address) or (
+            change.is_addition and len(current) >= MEMBERS_MAX
+        ):
+            change.settle(None, Reason.REQUEST_DENIED)
+        elif not change.is_addition:
+            self._append_voters(change, current - {change.address})
+        elif self._has_caught_up(Peer(change.address)):
+            self._append_voters(change, current | {change.address})
+
+    def _has_caught_up(self, peer: Peer) -> bool:
+        member = self._member
+        if peer not in member.newcomers:
+            member.add_newcomer(peer)
+            return False
+        matched = member.match_index[peer]
+        is_close = matched + CATCH_UP_ENTRIES_MAX >= member.journal.last_index
+        return member.transport.is_up(peer) and matched > 0 and is_close
+
+    def _append_voters(self, change: Change, voters: frozenset[str]) -> None:
+        change.is_appended = True
+        self._replication.hold()  # until the new voters are known: the entry goes to them, too
+        index = self._proposals.append(encode_members(voters), change.settle)
+        self._member.set_configuration(self._member.configuration.appended(index, voters))
+        self._replication.release()
+
+    def progress(self) -> tuple[Progress, ...]:
+        """The other members, as the leader sees them."""
+        member, now = self._member, monotonic()
+        if not member.is_leader:
+            return ()
+        last_index, matched = member.journal.last_index, member.match_index
+        return tuple(
+            Progress(
+                peer.id,
+                matched[peer],
+                last_index - matched[peer],
+                int((now - member.answered_at[peer]) * 1000),
+            )
+            for peer in sorted(member.peers | member.newcomers, key=lambda peer: peer.id)
+        )

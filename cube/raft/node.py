@@ -1,0 +1,350 @@
+"""RaftNode: the parts of a member, the order of a turn, and which part handles which message."""
+
+from __future__ import annotations
+
+import functools
+import logging
+import os
+from collections.abc import Callable
+from pathlib import Path
+
+from cube.ports.log import LogStatus, RaftRole, Replica, Voter
+from cube.raft.allowed import Roles, may_speak
+from cube.raft.applying import Applier, Compaction
+from cube.raft.directory import (
+    JOURNAL,
+    MEMBER,
+    MemberFile,
+    lock,
+    open_configuration,
+    open_journal,
+    open_member,
+    write_member,
+)
+from cube.raft.election import Election
+from cube.raft.feeding import Office, View
+from cube.raft.learner import HEARD_S, Learner
+from cube.raft.library import Message, Peer, monotonic
+from cube.raft.member import Member
+from cube.raft.membership import STEP_S, Membership
+from cube.raft.offline import carry_out
+from cube.raft.proposing import Proposals
+from cube.raft.replication import Replication
+from cube.raft.settings import LEADER_FALLBACK_MS, RaftSettings
+from cube.raft.storage.snapshots import SnapshotStore
+from cube.raft.transfer import LeadershipTransfer
+from cube.raft.transport.peer_tls import PeerTls
+from cube.raft.transport.sockets import Find
+from cube.raft.transport.transport import PeerTransport
+
+logger = logging.getLogger(__name__)
+
+# The journal notes the commit index, and overdue replies expire, at least this often.
+POLL_S_MAX = 1.0
+# A voter that lacks more committed entries is catching up itself, and learners should not follow it.
+BEHIND_ENTRIES_MAX = 10_000
+# Between two attempts to use a failed disk again.
+DISK_RETRY_S = 1.0
+
+
+class RaftNode:
+    """Belongs to the Raft thread, except `proposals.queue` and `member.wake()`."""
+
+    def __init__(
+        self,
+        address: str,
+        *,
+        members: tuple[str, ...],
+        directory: Path,
+        replica: Replica,
+        stamp: Callable[[], int],
+        settings: RaftSettings,
+        joining: bool,
+        cluster: str,
+        tls: PeerTls | None = None,
+        listen_at: str | None = None,
+        lineage: str = "",
+        at: str | None = None,
+        find: Find = lambda _member: (),
+    ) -> None:
+        """Opens the log and applies what was committed. Call listen() next.
+
+        Raises Unavailable when the directory is in use, BadConfig when it belongs to another
+        address, BadPacket when it is damaged, OSError.
+        """
+        directory.mkdir(parents=True, exist_ok=True, mode=0o700)
+        self._lock_fd = lock(directory)
+        try:
+            carry_out(directory, settings)
+            self._member_path = directory / MEMBER
+            file = open_member(
+                self._member_path, address, members, joining=joining, lineage=lineage
+            )
+            self.lineage = file.lineage
+            self.snapshots = SnapshotStore(directory)
+            data = self.snapshots.load()
+            header = self.snapshots.header
+            self.journal = open_journal(directory / JOURNAL, header, settings)
+            voters = open_configuration(self.journal, header, frozenset(file.founders))
+            # Members that a recovery of the cluster has left behind must not take part.
+            cluster = f"{cluster}/{file.lineage}" if file.lineage else cluster
+            self.transport = PeerTransport(address, cluster, tls, listen_at, at=at, find=find)
+            self.member = Member(address, self.journal, voters, self.transport, settings)
+            self._make_parts(replica, stamp, is_joining=file.joining)
+            self.applier.recover(data)
+        except BaseException:
+            os.close(self._lock_fd)
+            raise
+        if address in self.member.configuration.at(self.member.applied_index):
+            self.election.on_joined()  # as the snapshot says, or a log whose `member` file is older
+
+    def _make_parts(self, replica: Replica, stamp: Callable[[], int], *, is_joining: bool) -> None:
+        member, snapshots = self.member, self.snapshots
+        self._recovered_index = member.commit_index
+        self._listened_at = 0.0  # when it read its peers' messages last
+        self._disk_retry_at = 0.0
+        self.applier = Applier(member, snapshots, replica, self._on_voters_committed)
+        self.compaction = Compaction(member, snapshots, replica)
+        self.replication = Replication(member, snapshots, self.applier.install_snapshot)
+        self.election = Election(
+            member, is_joining=is_joining, is_restarted=self._recovered_index > 1
+        )
+        self.proposals = Proposals(member, self.replication, self.applier, stamp)
+        self.membership = Membership(member, self.replication, self.proposals)
+        self.transfer = LeadershipTransfer(member)
+        self.learner = Learner(member, snapshots, self.applier, self.replication, self.election)
+        member.replace_methods(
+            may_campaign=self.election.may_campaign,
+            on_leader_changed=self.proposals.on_leader_changed,
+            apply_committed=self.applier.apply_committed,
+            send_entries=self.replication.send_entries,
+            take_proposals=self.take_proposals,
+            compact=self.compaction.step,
+        )
+        member.before_poll(self.transport.flush)
+        self.transport.on_peer_message = self.on_message
+        self.transport.on_peer_up = self.replication.on_peer_up
+        self.transport.on_peer_down = self.proposals.on_peer_down
+        self.transport.on_peer_silent = self.election.on_peer_silent
+
+    def _on_voters_committed(self) -> None:
+        member = self.member
+        voters = member.configuration.at(member.applied_index)
+        logger.info(
+            "raft_voters index=%d voters=%s", member.applied_index, ",".join(sorted(voters))
+        )
+        if self.election.is_joining and member.address in voters:
+            self.election.on_joined()
+            founders = tuple(sorted(member.configuration.current))
+            file = MemberFile(member.address, founders, joining=False, lineage=self.lineage)
+            try:
+                write_member(self._member_path, file)
+            except OSError as error:
+                # The next start finds in the log that it has joined.
+                self.journal.fail(error)
+
+    def listen(self) -> None:
+        """Accepts connections and dials the peers. Raises BadConfig, Unavailable."""
+        self.transport.listen(self.member.poller)
+        self.member.set_configuration(self.member.configuration)
+
+    # --- a turn
+
+    def turn(self) -> None:
+        """Does all that is due, then waits for a message, a command or the next deadline.
+
+        The order protects the data. A vote is on disk before it is sent. A follower syncs its new entries
+        once a turn, then acknowledges them. The leader sends its entries first and syncs while the others
+        do, and counts itself only then.
+        """
+        now = monotonic()
+        late_s = now - self._listened_at if self._listened_at else 0.0
+        self.transport.on_tick(now)
+        self.journal.sync()
+        if self.journal.fault:
+            self._step_fault(now)
+        self.membership.step()
+        self.transfer.step()
+        self.learner.step()
+        self.tick(self._wait_s(now), late_s)
+        self._listened_at = monotonic()
+        self.replication.flush_acks()
+        self.transport.flush()
+
+    def tick(self, wait_s: float, late_s: float = 0.0) -> None:
+        """The library's part of a turn. After a pause of `late_s` the peers' messages are still unread, so
+        their silence does not count."""
+        is_late = late_s > self.member.settings.heartbeat_ms / 1000
+        self.replication.hold()
+        self.proposals.expire()
+        if self.member.is_leader:
+            self.replication.advance_commit()
+        self.election.step(is_late=is_late)
+        self.transport.is_transfer = self.member.is_transferee
+        self.member.run_turn(wait_s, LEADER_FALLBACK_MS / 1000 + (late_s if is_late else 0.0))
+        if self.member.is_candidate:
+            self.election.retry_soon()
+
+    def take_proposals(self) -> None:
+        """Handles waiting commands, then sends each peer one message with all news of this turn: entries, a
+        new commit index, or a heartbeat."""
+        member = self.member
+        if self._may_take_proposals:
+            self.proposals.take_waiting()
+        self.replication.release()
+        self.transport.flush()  # so that the others sync while this member does
+        self.journal.sync()
+        is_alone = member.quorum_size == 1 and member.is_leader
+        if is_alone and self.journal.last_index > member.commit_index:
+            member.wake()  # no peer's answer will: the next turn commits it
+
+    @property
+    def _may_take_proposals(self) -> bool:
+        """Commands wait while leadership is being transferred, and while this member connects to a new
+        leader."""
+        member = self.member
+        return not self.transfer.is_under_way and (
+            member.is_leader
+            or member.leader is None
+            or not self.transport.is_dialling(member.leader)
+        )
+
+    def _wait_s(self, now: float) -> float:
+        """How long nothing can be due."""
+        member = self.member
+        is_behind = member.commit_index > member.applied_index and not self.applier.is_loading
+        if is_behind or (self.proposals.queue and self._may_take_proposals):
+            return 0.0
+        wake_at = min(now + POLL_S_MAX, self.transport.next_wake())
+        wake_at = min(
+            wake_at, member.heartbeat_due if member.is_leader else member.election_deadline
+        )
+        if self.journal.fault:
+            wake_at = min(wake_at, self._disk_retry_at)
+        if self.membership.is_changing or self.transfer.is_under_way:
+            wake_at = min(wake_at, now + STEP_S)
+        return max(0.0, wake_at - now)
+
+    def _step_fault(self, now: float) -> None:
+        """A member whose disk failed steps down, and stays mute until the disk works again. It can still
+        answer questions about its state."""
+        member = self.member
+        if member.is_leader:
+            # The next leader's log decides about uncommitted entries, or their callers' deadlines pass.
+            logger.warning("raft_stepped_down term=%d reason=%s", member.term, self.journal.fault)
+            member.become_follower(member.term, None)
+            self.transport.hang_up()  # so that the others elect at once
+            self._disk_retry_at = now + DISK_RETRY_S
+        elif now >= self._disk_retry_at:
+            self._disk_retry_at = now + DISK_RETRY_S
+            if self.journal.retry():
+                self.transport.unmute()
+
+    # --- messages
+
+    def on_message(self, peer: Peer, message: Message) -> None:
+        """Drops messages that `peer` is not entitled to send."""
+        member, election, kind = self.member, self.election, message["type"]
+        roles = 0
+        if peer in member.peers:
+            roles |= Roles.VOTER
+        if peer in member.newcomers:
+            roles |= Roles.LEARNER
+        if peer == member.leader:
+            roles |= Roles.LEADER
+        if not may_speak(kind, roles, heard_a_leader=election.heard_a_leader_lately()):
+            return
+        match kind:
+            case "append_entries":
+                election.end_pre_vote()
+                self.replication.on_append_entries(peer, message)
+            case "next_node_idx":
+                self.replication.on_ack(peer, message)
+            case "apply_command":
+                self.proposals.on_forwarded(peer, message)
+            case "apply_command_response":
+                self.proposals.on_reply(message)
+            case "term_hint":
+                member.observe_term(message["term"])
+            case "pre_vote":
+                election.on_pre_vote(peer, message)
+            case "pre_vote_ok":
+                election.on_pre_vote_ok(peer, message)
+            case "request_vote":
+                election.on_request_vote(peer, message, is_voter=bool(roles & Roles.VOTER))
+            case "response_vote":
+                election.on_vote(peer, message)
+            case _:  # timeout_now
+                member.step(peer, message)
+
+    # --- status
+
+    def _has_quorum(self) -> bool:
+        """Within an election timeout a majority answered the leader, or a follower heard its leader."""
+        member, now = self.member, monotonic()
+        window = member.settings.election_max_ms / 1000
+        if self.journal.fault:
+            return False
+        if not member.is_leader:
+            window = window if member.is_voter else HEARD_S
+            return member.leader is not None and now - member.heard_at < window
+        heard = sum(now - member.answered_at[peer] < window for peer in member.peers)
+        return heard + 1 >= member.quorum_size
+
+    def status(self) -> LogStatus:
+        member = self.member
+        if member.is_leader:
+            role = RaftRole.LEADER
+        else:
+            role = RaftRole.VOTER if member.is_voter else RaftRole.LEARNER
+        return LogStatus(
+            role=role,
+            term=member.term,
+            leader=member.leader.id if member.leader is not None else None,
+            commit_index=member.commit_index,
+            applied_index=member.applied_index,
+            voters=_voters(member.configuration.current),
+            quorum=self._has_quorum(),
+            ready=self._is_ready(),
+            fault=self.journal.fault,
+            lineage=self.lineage,
+        )
+
+    def _is_ready(self) -> bool:
+        member = self.member
+        if member.applied_index < self._recovered_index:
+            return False
+        return not member.is_leader or (
+            member.no_op_index is not None and member.applied_index >= member.no_op_index
+        )
+
+    def view(self, status: LogStatus) -> View:
+        """The feed answers other members from it."""
+        known = 0 if self.member.is_leader else self.replication.leader_commit_index
+        is_behind = known - status.commit_index > BEHIND_ENTRIES_MAX
+        office = Office(
+            status.term,
+            status.leader or "",
+            status.quorum and not is_behind,
+            self.transport.cluster,
+        )
+        return View(office, status.commit_index, self.journal.entries(), status.fault)
+
+    # --- the end
+
+    def close(self) -> None:
+        """Closes sockets and files; the directory can be opened again."""
+        self.transport.destroy()
+        self.snapshots.close()
+        try:
+            self.applier.end_loading()
+        except Exception as error:  # noqa: BLE001 - nobody is left to be told
+            logger.error("raft_load_failed error=%r", error)
+        self.journal._destroy()
+        os.close(self._lock_fd)
+
+
+@functools.lru_cache(maxsize=8)
+def _voters(addresses: frozenset[str]) -> tuple[Voter, ...]:
+    """Every turn needs them."""
+    return tuple(Voter(address) for address in sorted(addresses))

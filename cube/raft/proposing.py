@@ -1,0 +1,226 @@
+"""Getting commands into the log.
+
+The leader stamps a command with its time and appends it. A follower forwards it to the leader and learns
+its place in the log. If the command cannot be sent, the caller hears so at once; if the leader is lost, the
+outcome is unknown. The caller's own deadline settles the rest.
+"""
+
+from __future__ import annotations
+
+import random
+import threading
+from collections import deque
+from collections.abc import Callable
+
+from cube.raft.applying import Applier
+from cube.raft.commands import KIND_DATA, KIND_NO_OP, kind_of, stamped
+from cube.raft.library import Callback, Message, Peer, Reason, monotonic
+from cube.raft.member import Member
+from cube.raft.replication import Replication
+
+QUEUE_COMMANDS_MAX = 10_000
+QUEUE_BYTES_MAX = 64 << 20
+# Taken in one turn, so that commands never delay messages and heartbeats.
+COMMANDS_PER_TICK_MAX = 1_000
+COMMANDS_PER_TICK_S_MAX = 0.02
+# No caller waits longer for the reply to a forwarded command.
+REPLY_WAIT_S_MAX = 60.0
+
+
+class Submission:
+    """A command on its way into the log.
+
+    The Raft thread calls `settle` once with the outcome, unless withdraw() came first. A command that a
+    peer has forwarded has `on_placed`, too: its sender waits for the place (index, term) in the leader's
+    log, not for the outcome.
+    """
+
+    __slots__ = ("command", "is_waiting", "on_placed", "settle")
+
+    def __init__(
+        self,
+        command: bytes,
+        settle: Callback,
+        on_placed: Callable[[int, int], None] | None = None,
+    ) -> None:
+        self.command = command
+        self.settle = settle
+        self.on_placed = on_placed
+        self.is_waiting = True  # neither taken by the Raft thread nor withdrawn
+
+
+class SubmissionQueue:
+    """Other threads leave commands here. The lock is held for a few instructions only."""
+
+    def __init__(self) -> None:
+        self._lock = threading.Lock()
+        self._waiting: deque[Submission] = deque()
+        self._bytes = 0
+
+    def put(self, submission: Submission) -> bool:
+        """False when the queue is full."""
+        size = len(submission.command)
+        with self._lock:
+            if len(self._waiting) >= QUEUE_COMMANDS_MAX or self._bytes + size > QUEUE_BYTES_MAX:
+                return False
+            self._waiting.append(submission)
+            self._bytes += size
+        return True
+
+    def take(self) -> Submission | None:
+        with self._lock:
+            while self._waiting:
+                submission = self._waiting.popleft()
+                self._bytes -= len(submission.command)
+                if submission.is_waiting:
+                    submission.is_waiting = False
+                    return submission
+        return None
+
+    def withdraw(self, submission: Submission) -> bool:
+        """True when it was still waiting: it will never reach the log."""
+        with self._lock:
+            was_waiting, submission.is_waiting = submission.is_waiting, False
+            return was_waiting
+
+    def __bool__(self) -> bool:
+        return bool(self._waiting)
+
+
+class Proposals:
+    """Commands of this member's callers, and those that peers forward to it as the leader."""
+
+    def __init__(
+        self,
+        member: Member,
+        replication: Replication,
+        applier: Applier,
+        stamp: Callable[[], int],
+    ) -> None:
+        self.queue = SubmissionQueue()
+        self._member = member
+        self._journal = member.journal
+        self._transport = member.transport
+        self._replication = replication
+        self._applier = applier
+        self._stamp = stamp
+        # Random, as the leader may still answer commands of this member's previous process.
+        self._request_id = random.getrandbits(60)
+        # Forwarded commands by request id, oldest first: (deadline, settle).
+        self._forwarded: dict[int, tuple[float, Callback]] = {}
+
+    def take_waiting(self) -> None:
+        """Appends waiting commands at the leader, and forwards them to it elsewhere."""
+        deadline = monotonic() + COMMANDS_PER_TICK_S_MAX
+        take_one = self._append if self._member.is_leader else self._forward
+        for _ in range(COMMANDS_PER_TICK_MAX):
+            submission = self.queue.take()
+            if submission is None:
+                break
+            take_one(submission)
+            if monotonic() > deadline:
+                break
+
+    # --- at the leader
+
+    def _append(self, submission: Submission) -> None:
+        command = submission.command
+        if kind_of(command) == KIND_DATA:
+            command = stamped(command, self._stamp())
+        if submission.on_placed is None:
+            self.append(command, submission.settle)
+        else:
+            submission.on_placed(self.append(command, None), self._member.term)
+
+    def append(self, command: bytes, settle: Callback | None) -> int:
+        """Returns the index of the new entry. Leader only."""
+        member, journal = self._member, self._journal
+        assert member.is_leader
+        index, term = journal.last_index + 1, member.term
+        journal.add(command, index, term)
+        if settle is not None:
+            self._applier.wait_for(index, term, settle)
+        self._replication.send_entries()
+        return index
+
+    def on_forwarded(self, peer: Peer, message: Message) -> None:
+        """`peer` takes this member for the leader."""
+        command: bytes = message["command"]
+        request_id = message.get("request_id")
+        if request_id is None:
+            return
+
+        def respond(answer: dict[str, int]) -> None:
+            reply = {"type": "apply_command_response", "request_id": request_id, **answer}
+            self._transport.send(peer, reply)
+
+        def refuse(_result: object, reason: int) -> None:
+            respond({"error": reason})
+
+        def place(index: int, term: int) -> None:
+            respond({"log_idx": index, "log_term": term})
+
+        if kind_of(command) not in (KIND_DATA, KIND_NO_OP):
+            refuse(None, Reason.REQUEST_DENIED)  # only the leader itself changes the voters
+        elif not self._member.is_leader:
+            refuse(None, Reason.NOT_LEADER)
+        elif not self.queue.put(Submission(command, refuse, place)):
+            refuse(None, Reason.QUEUE_FULL)
+
+    # --- at the others
+
+    def _forward(self, submission: Submission) -> None:
+        member, leader = self._member, self._member.leader
+        if leader is None:
+            submission.settle(None, Reason.MISSING_LEADER)
+            return
+        if submission.on_placed is not None:
+            submission.settle(None, Reason.NOT_LEADER)  # a peer's, which has to find the new leader
+            return
+        if not member.is_voter and not self._transport.is_heard(leader):
+            # The leader answers on a connection of its own, which it makes when it sees ours.
+            submission.settle(None, Reason.MISSING_LEADER)
+            return
+        self._request_id += 1
+        message = {
+            "type": "apply_command",
+            "command": submission.command,
+            "request_id": self._request_id,
+        }
+        if not self._transport.send(leader, message):
+            submission.settle(None, Reason.MISSING_LEADER)
+            return
+        self._forwarded[self._request_id] = (monotonic() + REPLY_WAIT_S_MAX, submission.settle)
+
+    def on_reply(self, message: Message) -> None:
+        """The leader has appended a forwarded command, or says why not."""
+        _, settle = self._forwarded.pop(message["request_id"], (0.0, None))
+        if settle is None:
+            return
+        if "error" in message:
+            settle(None, message["error"])
+        elif message["log_idx"] <= self._member.applied_index:
+            # A snapshot was faster, perhaps. It does not say whose entry was at this place.
+            settle(None, Reason.UNKNOWN_OUTCOME)
+        else:
+            self._applier.wait_for(message["log_idx"], message["log_term"], settle)
+
+    def expire(self) -> None:
+        """Gives up on replies that are overdue."""
+        now = monotonic()
+        while self._forwarded:
+            request_id, (deadline, settle) = next(iter(self._forwarded.items()))
+            if deadline > now:
+                break
+            del self._forwarded[request_id]
+            settle(None, Reason.UNKNOWN_OUTCOME)
+
+    def on_peer_down(self, peer: Peer) -> None:
+        if peer == self._member.leader:
+            self.on_leader_changed()
+
+    def on_leader_changed(self) -> None:
+        """Forwarded commands may be in the log or not; no reply will tell."""
+        forwarded, self._forwarded = self._forwarded, {}
+        for _, settle in forwarded.values():
+            settle(None, Reason.LEADER_CHANGED)

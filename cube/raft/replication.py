@@ -1,0 +1,298 @@
+"""AppendEntries and InstallSnapshot, both sides: what the leader sends, what a follower takes.
+
+The library's follower cuts off acknowledged entries wherever a message overlaps them, and its leader
+causes overlap: an acknowledgement moves the next index back. Here a follower skips entries that it has,
+truncates on a conflict of terms only, and acknowledges no more than it has compared. A success never moves
+the next index back. Acknowledgements carry their term, so a stale one counts for nothing.
+
+One encoded message serves all receivers that need the same entries. New entries leave once a turn, and so
+do acknowledgements, after the journal is synced.
+"""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Callable
+from typing import NoReturn
+
+from cube.model.errors import BadPacket
+from cube.raft.commands import KIND_MEMBERS, decode_members, kind_of
+from cube.raft.library import Entry, Message, Peer, monotonic
+from cube.raft.member import Member
+from cube.raft.settings import APPEND_BATCH_BYTES_MAX
+from cube.raft.storage.snapshots import SnapshotStore
+from cube.raft.transport import wire
+
+logger = logging.getLogger(__name__)
+
+# Entries in one message: a follower handles them in one go.
+APPEND_BATCH_ENTRIES_MAX = 5_000
+# Bytes that wait for a peer's socket. Beyond it, the leader waits for the peer.
+SEND_WINDOW_BYTES = 4 << 20
+
+_Frames = dict[int, tuple[bytes, int]]  # next index → (encoded message, number of its entries)
+
+
+class EntriesLost(AssertionError):
+    """The leader lacks entries that are committed here. Raft rules this out unless disks lose data: most
+    voters have come back with an older state."""
+
+
+class Replication:
+    """Keeps the followers' logs equal to the leader's."""
+
+    def __init__(
+        self, member: Member, snapshots: SnapshotStore, install_snapshot: Callable[[], None]
+    ) -> None:
+        """`install_snapshot` is called when a whole snapshot has arrived."""
+        self._member = member
+        self._journal = member.journal
+        self._transport = member.transport
+        self._snapshots = snapshots
+        self._install_snapshot = install_snapshot
+        self.leader_commit_index = 0  # known to a follower only
+        self._acks: dict[Peer, Message] = {}
+        self._is_held = False
+        self._is_wanted = False
+
+    # --- the follower's side
+
+    def on_append_entries(self, peer: Peer, message: Message) -> None:
+        member, term = self._member, message["term"]
+        if term < member.term:
+            self._transport.send(peer, {"type": "term_hint", "term": member.term})
+            return
+        if term == member.term and member.is_leader:
+            logger.error("raft_two_leaders term=%d other=%s", term, peer.id)
+            return
+        member.become_follower(term, peer)
+        self.leader_commit_index = message["commit_index"]
+        if "serialized" in message:
+            self._on_snapshot_chunk(peer, message["serialized"])
+        else:
+            self._on_entries(peer, message)
+
+    def _on_entries(self, peer: Peer, message: Message) -> None:
+        journal, committed = self._journal, self._member.commit_index
+        previous, previous_term = message["prevLogIdx"], message["prevLogTerm"]
+        entries: list[Entry] = message["entries"]
+        verified = previous + len(entries)
+        if previous > journal.last_index:
+            self._ack(peer, journal.last_index + 1, success=False, reset=True)
+            return
+        if previous < journal.first_index:
+            # What is compacted was committed, so it equals the leader's.
+            compacted = entries[: journal.first_index - previous]
+            if compacted and compacted[-1][1] == journal.first_index:
+                previous_term = compacted[-1][2]
+            else:
+                previous_term = journal.term_at(journal.first_index)
+            entries = entries[len(compacted) :]
+            previous = journal.first_index
+        if journal.term_at(previous) != previous_term:
+            if previous <= committed:
+                self._refuse_contradiction(peer)
+            self._ack(peer, self._first_of_term_at(previous), success=False, reset=True)
+            return
+        self.store(previous + 1, entries, peer)
+        self._ack(peer, verified + 1, success=True, reset=False)
+        commit_index = min(message["commit_index"], verified)
+        if commit_index > committed:
+            self._member.commit_to(commit_index)
+
+    def _first_of_term_at(self, index: int) -> int:
+        """The leader should try there next, and so skip the whole conflicting term."""
+        journal = self._journal
+        term = journal.term_at(index)
+        floor = max(self._member.commit_index, journal.first_index) + 1
+        while index > floor and journal.term_at(index - 1) == term:
+            index -= 1
+        return index
+
+    def store(self, index: int, entries: list[Entry], sender: Peer) -> None:
+        """Appends those of `entries`, the first one at `index`, that the journal lacks."""
+        journal, member = self._journal, self._member
+        skip = 0
+        while skip < len(entries) and index + skip <= journal.last_index:
+            if journal.term_at(index + skip) != entries[skip][2]:
+                self._truncate_from(index + skip, sender)
+                break
+            skip += 1
+        configuration = member.configuration
+        for command, entry_index, term in entries[skip:]:
+            journal.add(command, entry_index, term)
+            if kind_of(command) == KIND_MEMBERS:
+                configuration = configuration.appended(entry_index, decode_members(command))
+        if configuration is not member.configuration:
+            member.set_configuration(configuration)
+
+    def _truncate_from(self, index: int, sender: Peer) -> None:
+        member = self._member
+        if index <= member.commit_index:
+            self._refuse_contradiction(sender)
+        logger.info("raft_conflict from=%d last=%d", index, self._journal.last_index)
+        self._journal.truncate_from(index)
+        if member.configuration.last_index >= index:
+            member.set_configuration(member.configuration.cut_from(index))
+
+    def _refuse_contradiction(self, sender: Peer) -> NoReturn:
+        """No leader may contradict a committed entry: that is Raft's central promise."""
+        if sender in self._member.peers:
+            raise EntriesLost("a leader contradicts what is committed")
+        raise BadPacket("it contradicts a committed entry, and is not a voter here")
+
+    def _ack(self, peer: Peer, next_index: int, *, success: bool, reset: bool) -> None:
+        """Leaves with flush_acks(). A success covers earlier ones."""
+        term = self._member.term
+        kept = self._acks.get(peer)
+        if success and kept is not None and kept["success"] and kept["term"] == term:
+            next_index = max(next_index, kept["next_node_idx"])
+        self._acks[peer] = {
+            "type": "next_node_idx",
+            "term": term,
+            "next_node_idx": next_index,
+            "success": success,
+            "reset": reset,
+        }
+
+    def flush_acks(self) -> None:
+        if self._acks:
+            self._journal.sync()  # if that fails, the transport is mute
+            acks, self._acks = self._acks, {}
+            for peer, message in acks.items():
+                self._transport.send(peer, message)
+
+    def _on_snapshot_chunk(self, peer: Peer, chunk: list[object]) -> None:
+        try:
+            index = self._snapshots.receive(peer.id, chunk)
+            if index is not None:
+                self._install_snapshot()
+        except OSError as error:
+            self._snapshots.stop_receiving()
+            self._journal.fail(error)
+            return
+        if index is None:
+            # The leader learns that this member is alive, and may send more.
+            self._ack(peer, self._journal.last_index + 1, success=False, reset=False)
+        else:
+            self._ack(peer, index + 1, success=True, reset=False)
+
+    # --- the leader's side
+
+    def advance_commit(self) -> None:
+        """Commits what a majority has on disk, this leader included."""
+        member, journal = self._member, self._journal
+        reached = [member.match_index[peer] for peer in member.peers]
+        if member.is_voter:
+            reached.append(journal.synced_index)
+        reached.sort(reverse=True)
+        index = min(reached[member.quorum_size - 1], journal.last_index)
+        if index > member.commit_index and journal.term_at(index) == member.term:
+            member.commit_to(index)
+
+    def on_peer_up(self, peer: Peer) -> None:
+        """The leader speaks first to a peer that is connected (again)."""
+        member = self._member
+        self._snapshots.cancel_sending(peer.id)
+        if peer in member.newcomers:
+            # It may have lost its disk, so the leader asks again what it has. (A voter that loses its disk
+            # does not come back under its old address.)
+            member.match_index[peer] = 0
+            member.next_index[peer] = self._journal.last_index + 1
+        if member.is_leader and peer in member.match_index:
+            self._send_to(peer, {}, is_heartbeat=True)
+
+    def on_ack(self, peer: Peer, message: Message) -> None:
+        member, last_index = self._member, self._journal.last_index
+        matched, following = member.match_index, member.next_index
+        if not member.is_leader or message["term"] != member.term or peer not in matched:
+            return
+        next_index = min(message["next_node_idx"], last_index + 1)
+        if message["success"]:
+            matched[peer] = max(matched[peer], next_index - 1)
+            following[peer] = max(following[peer], next_index)
+        elif message["reset"]:
+            following[peer] = max(next_index, 1)
+        member.answered_at[peer] = monotonic()
+        if following[peer] <= last_index:
+            self._send_to(peer, {}, is_heartbeat=False)
+
+    def hold(self) -> None:
+        """Delays sending until release(), so that new entries share a message."""
+        self._is_held = True
+
+    def release(self) -> None:
+        self._is_held = False
+        if self._is_wanted:
+            self._is_wanted = False
+            if self._member.is_leader:
+                self.send_entries()
+
+    def send_entries(self) -> None:
+        """Sends each peer the entries that it lacks, or a heartbeat."""
+        if self._is_held:
+            self._is_wanted = True
+            return
+        member = self._member
+        member.heartbeat_due = monotonic() + member.settings.heartbeat_ms / 1000
+        frames: _Frames = {}
+        for peer in member.peers | member.newcomers:
+            if self._transport.is_up(peer):
+                self._send_to(peer, frames, is_heartbeat=True)
+            else:
+                self._snapshots.cancel_sending(peer.id)
+
+    def _send_to(self, peer: Peer, frames: _Frames, *, is_heartbeat: bool) -> None:
+        """Sends all that `peer` lacks and its socket takes. `frames` are the messages encoded so far in
+        this round."""
+        journal, transport = self._journal, self._transport
+        following = self._member.next_index
+        while True:
+            next_index = following[peer]
+            if next_index <= journal.first_index:
+                self._send_snapshot_to(peer, is_heartbeat=is_heartbeat)
+                return
+            if next_index not in frames:
+                entries = journal.entries_from(
+                    next_index, APPEND_BATCH_ENTRIES_MAX, APPEND_BATCH_BYTES_MAX
+                )
+                frame = wire.encode(
+                    self._append_message(
+                        prevLogIdx=next_index - 1,
+                        prevLogTerm=journal.term_at(next_index - 1),
+                        entries=entries,
+                    )
+                )
+                frames[next_index] = (frame, len(entries))
+            frame, count = frames[next_index]
+            if not transport.send_frame(peer, frame):
+                return
+            following[peer] = next_index + count
+            if following[peer] > journal.last_index:
+                return
+            if transport.pending_bytes(peer) > SEND_WINDOW_BYTES:
+                return
+
+    def _send_snapshot_to(self, peer: Peer, *, is_heartbeat: bool) -> None:
+        """Sends a window of the snapshot; each answer of the peer asks for more."""
+        while self._transport.pending_bytes(peer) <= SEND_WINDOW_BYTES:
+            try:
+                chunk = self._snapshots.next_chunk(peer.id)
+            except OSError as error:
+                self._journal.fail(error)
+                return
+            if chunk is None:
+                break
+            is_heartbeat = False
+            if not self._transport.send(peer, self._append_message(serialized=list(chunk))):
+                return
+            if chunk[2]:
+                # The peer acknowledges the snapshot once it is installed. A rejection would correct this.
+                self._member.next_index[peer] = self._snapshots.sent_index(peer.id) + 1
+                return
+        if is_heartbeat:
+            self._transport.send(peer, self._append_message(serialized=[]))
+
+    def _append_message(self, **content: object) -> Message:
+        term, commit_index = self._member.term, self._member.commit_index
+        return {"type": "append_entries", "term": term, "commit_index": commit_index, **content}

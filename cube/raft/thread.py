@@ -1,0 +1,206 @@
+"""The thread that owns a RaftNode, and what it publishes for other threads."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import threading
+from collections import deque
+from collections.abc import Callable
+
+from cube.model.errors import TooOld
+from cube.ports.log import LogPosition, LogStatus, Progress, RaftRole
+from cube.raft.feeding import LogFeed, View
+from cube.raft.library import monotonic
+from cube.raft.node import RaftNode
+from cube.raft.replication import EntriesLost
+
+logger = logging.getLogger(__name__)
+
+# Between two looks at the other members.
+PROGRESS_S = 0.1
+
+# A function for the caller's loop, and its arguments: result and reason.
+Outcome = tuple[Callable[[object, int], None], object, int]
+
+
+class RaftThread:
+    """Any thread may read `status`, `position`, `progress` and `turns`."""
+
+    def __init__(
+        self,
+        open_node: Callable[[], RaftNode],
+        feed: LogFeed,
+        *,
+        on_status: Callable[[LogStatus], None],
+        on_end: Callable[[], None],
+        on_fatal: Callable[[BaseException], None],
+    ) -> None:
+        """`on_status` and `on_end` are called on the loop that calls start(), `on_fatal` on the thread."""
+        self._open_node = open_node
+        self._feed = feed
+        self._on_status = on_status
+        self._on_end = on_end
+        self._on_fatal = on_fatal
+        self.node: RaftNode | None = None
+        self.turns = 0
+        self.position = LogPosition(0, 0)
+        self.progress: tuple[Progress, ...] = ()
+        self.status = LogStatus(
+            role=RaftRole.LEARNER,
+            term=0,
+            leader=None,
+            commit_index=0,
+            applied_index=0,
+            voters=(),
+            quorum=False,
+            ready=False,
+        )
+        self._thread: threading.Thread | None = None
+        self._loop: asyncio.AbstractEventLoop | None = None
+        self._is_stopping = False
+        self._is_dead = False
+        self._calls: deque[Callable[[RaftNode], None]] = deque()
+        self._outcomes: list[Outcome] = []
+        self._watched: tuple[object, ...] = ()
+        self._fed: tuple[object, ...] = ()  # of which the feed was told last
+        self._progress_next = 0.0
+
+    # --- on the caller's loop
+
+    @property
+    def is_running(self) -> bool:
+        return self.node is not None and not self._is_stopping and not self._is_dead
+
+    async def start(self) -> None:
+        """Opens the node and listens. Raises what RaftNode raises."""
+        assert self._thread is None, "a log is started once"
+        self._loop = asyncio.get_running_loop()
+        started: asyncio.Future[None] = self._loop.create_future()
+        self._thread = threading.Thread(
+            target=self._run, args=(started,), name="cube-raft", daemon=True
+        )
+        self._thread.start()
+        await started
+
+    def call(self, function: Callable[[RaftNode], None]) -> None:
+        """Runs `function` on the thread, before its next turn."""
+        self._calls.append(function)
+        if self.node is not None:
+            self.node.member.wake()
+
+    async def stop(self) -> None:
+        """Waits until files and sockets are closed. May be called again."""
+        self._is_stopping = True
+        if self.node is not None:
+            self.node.member.wake()
+        if self._thread is not None:
+            await asyncio.to_thread(self._thread.join)
+        node, self.node = self.node, None
+        if node is not None:
+            node.member.close_pipe()  # not earlier: this thread calls wake()
+
+    # --- on the Raft thread
+
+    def settle(self, outcome: Outcome) -> None:
+        """Keeps it for the end of the turn: one call to the loop delivers all outcomes."""
+        self._outcomes.append(outcome)
+
+    def _run(self, started: asyncio.Future[None]) -> None:
+        try:
+            node = self._open_node()
+            try:
+                node.listen()
+            except BaseException:
+                node.close()
+                node.member.close_pipe()
+                raise
+        except BaseException as error:  # noqa: BLE001 - start() raises it on the caller's side
+            self._is_dead = True
+            self._post(_end, started, error)
+            return
+        self.node = node
+        node.member.before_poll(lambda: self._publish(node))
+        self._publish(node)
+        self._post(_end, started, None)
+        try:
+            while not self._is_stopping:
+                while self._calls:
+                    self._calls.popleft()(node)
+                node.turn()
+        except Exception as error:  # a named boundary: bugs end the process
+            is_bug = not isinstance(error, (TooOld, EntriesLost))
+            logger.critical("raft_died error=%r", error, exc_info=is_bug)
+            self._is_dead = True
+            self._on_fatal(error)
+        self._is_dead = True
+        try:
+            node.close()
+        finally:
+            self._publish_outcomes()
+            self._post(self._on_end)
+
+    def _publish(self, node: RaftNode) -> None:
+        """Status first, then outcomes: a caller that was answered sees at least the state of then."""
+        self.turns += 1
+        status = self.status = node.status()
+        self.position = node.learner.position()
+        self._publish_view(node.view(status))
+        now = monotonic()
+        if status.role is not RaftRole.LEADER:
+            self.progress = ()
+            self._progress_next = now
+        elif now >= self._progress_next:
+            self.progress = node.membership.progress()
+            self._progress_next = now + PROGRESS_S
+        self._publish_outcomes()
+        watched = (
+            status.role,
+            status.term,
+            status.leader,
+            status.voters,
+            status.quorum,
+            status.ready,
+            status.fault,
+        )
+        if watched != self._watched:
+            if self._watched[:3] != watched[:3]:
+                logger.info("raft_%s term=%d leader=%s", status.role, status.term, status.leader)
+            self._watched = watched
+            self._post(self._on_status, status)
+
+    def _publish_view(self, view: View) -> None:
+        """The feed answers other members from `view`, and wakes those that wait for news."""
+        self._feed.view = view
+        if self._feed.is_awaited:
+            fed = (view.commit_index, view.office, view.fault)
+            if fed != self._fed:
+                self._fed = fed
+                self._post(self._feed.on_news)
+
+    def _publish_outcomes(self) -> None:
+        if self._outcomes:
+            outcomes, self._outcomes = self._outcomes, []
+            self._post(_tell, outcomes)
+
+    def _post(self, function: Callable[..., None], *arguments: object) -> None:
+        """Runs `function` on the caller's loop, if that is still there. Never raises."""
+        assert self._loop is not None
+        try:
+            self._loop.call_soon_threadsafe(function, *arguments)
+        except RuntimeError:
+            logger.debug("raft_loop_closed")
+
+
+def _tell(outcomes: list[Outcome]) -> None:
+    for finish, result, reason in outcomes:
+        finish(result, reason)
+
+
+def _end(future: asyncio.Future[None], error: BaseException | None) -> None:
+    if future.done():
+        return
+    if error is None:
+        future.set_result(None)
+    else:
+        future.set_exception(error)

@@ -1,0 +1,361 @@
+"""Connections between members. This member dials a Link and only sends on it. A peer has dialled an
+Inbound, and this member only reads from it."""
+
+from __future__ import annotations
+
+import errno
+import logging
+import socket
+import ssl
+from collections.abc import Callable
+from typing import Protocol
+
+from cube.model.errors import BadPacket
+from cube.model.ids import NodeId
+from cube.raft.library import (
+    POLL_ERROR,
+    POLL_READ,
+    POLL_WRITE,
+    Message,
+    Peer,
+    Poller,
+    monotonic,
+)
+from cube.raft.transport import wire
+from cube.raft.transport.peer_tls import PeerTls, admit
+from cube.raft.transport.sockets import Find, Resolver, began_at, is_loopback, tune
+from cube.raft.transport.streams import (
+    STRANGER_RECEIVE_BYTES,
+    PlainStream,
+    Stream,
+    TlsStream,
+)
+
+logger = logging.getLogger(__name__)
+
+# A peer that reads too slowly is disconnected beyond this. It catches up after it has reconnected.
+PENDING_BYTES_MAX = 64 << 20
+# Fewer bytes wait for the next flush(), and leave together.
+FLUSH_AT_BYTES = 64 << 10
+DIAL_RETRY_MIN_S = 0.03
+DIAL_RETRY_MAX_S = 0.5
+DIAL_TIMEOUT_S = 2.0
+# While a host name is looked up.
+NAME_RETRY_S = 0.02
+HANDSHAKE_TIMEOUT_S = 3.0
+# If it lasted less, the peer has probably refused it: the pause before the next dial grows.
+STEADY_S = 1.0
+# For handshake and hello, after accept().
+HELLO_DEADLINE_S = 3.0
+# In one go, so that a busy peer does not starve the others.
+RECEIVE_BYTES_PER_EVENT_MAX = 2 << 20
+
+
+class Owner(Protocol):
+    """What connections ask of the transport, and tell it."""
+
+    tls: PeerTls | None
+    poller: Poller
+    resolver: Resolver
+    find: Find
+    on_peer_up: Callable[[Peer], None]
+    on_peer_down: Callable[[Peer], None]
+
+    def hello(self, receiver: str) -> bytes: ...
+    def shake(self, stream: TlsStream) -> bool: ...
+    def identify(self, stream: TlsStream) -> NodeId: ...
+    def flush_later(self, link: Link) -> None: ...
+    def on_hello(self, inbound: Inbound, message: Message) -> None: ...
+    def on_message(self, peer: Peer, message: Message) -> None: ...
+    def on_inbound_closed(self, inbound: Inbound) -> None: ...
+    def on_refused(self, who: str, error: Exception) -> None: ...
+
+
+class Link:
+    """`node_id` comes from the peer's certificate; None before the handshake, and without TLS."""
+
+    def __init__(self, owner: Owner, peer: Peer, *, is_guest: bool) -> None:
+        self._owner = owner
+        self.peer = peer
+        self.is_guest = is_guest
+        self.sock: socket.socket | None = None
+        self.node_id: NodeId | None = None
+        self.is_up = False
+        self.next_dial = monotonic()
+        self._place = ""  # its last known address
+        self._dialled = ""
+        self._misses = 0  # failed dials since then
+        self._up_at = 0.0
+        self._dial_retry = DIAL_RETRY_MIN_S
+        self._dial_deadline = 0.0
+        self.stream: Stream | None = None
+        self._mask = 0
+
+    @property
+    def pending_bytes(self) -> int:
+        """Sent, but still waiting for the socket."""
+        return self.stream.pending_bytes if self.stream is not None else 0
+
+    def next_wake(self) -> float:
+        if self.sock is None:
+            return self.next_dial
+        return float("inf") if self.is_up else self._dial_deadline
+
+    def note_place(self, place: str) -> None:
+        """The peer has told its address: dial it now, not at the next retry."""
+        if self.sock is not None and self._dialled != place:
+            self.close()
+        self._place, self._misses = place, 0
+        if self.sock is None:
+            self.next_dial = monotonic()
+
+    def _next_place(self) -> str:
+        """Tries all known addresses in turn, as any may be out of date. The handshake, or the hello, shows
+        whether the peer is there."""
+        peer = self.peer.id
+        places = dict.fromkeys((self._place, *self._owner.find(peer), began_at(peer)))
+        places.pop("", None)
+        return list(places)[self._misses % len(places)]
+
+    def on_tick(self, now: float) -> None:
+        if self.sock is None and now >= self.next_dial:
+            self._dial(now)
+        elif self.sock is not None and not self.is_up and now >= self._dial_deadline:
+            self.close()
+
+    def send(self, frame: bytes) -> bool:
+        """Sends `frame` with the next flush(), or before. False when it is certainly not sent."""
+        if not self.is_up:
+            return False
+        assert self.stream is not None
+        pending_bytes = self.stream.pending_bytes + len(frame)
+        if pending_bytes > PENDING_BYTES_MAX:
+            logger.warning("raft_peer_stalled peer=%s", self.peer.id)
+            self.close()
+            return False
+        self.stream.put(frame)
+        if pending_bytes >= FLUSH_AT_BYTES:
+            self.flush()
+        else:
+            self._owner.flush_later(self)
+        return self.is_up
+
+    def flush(self) -> None:
+        """Hands to the kernel what it takes."""
+        stream = self.stream
+        if stream is None or not self.is_up or self._mask & POLL_WRITE:
+            return  # the poller tells when the socket has room
+        try:
+            stream.flush()
+        except OSError:
+            self.close()
+        else:
+            self._watch(stream)
+
+    def close(self) -> None:
+        """Disconnects, and dials again after a pause unless the peer was dropped."""
+        sock, self.sock = self.sock, None
+        was_up, self.is_up = self.is_up, False
+        if sock is not None:
+            self._owner.poller.unsubscribe(sock.fileno())
+            sock.close()
+        self.stream = None
+        self.node_id = None
+        now = monotonic()
+        if was_up and now - self._up_at >= STEADY_S:
+            self._dial_retry = DIAL_RETRY_MIN_S
+            self._place, self._misses = self._dialled, 0
+        elif sock is not None:
+            self._misses += 1
+        self.next_dial = now + self._dial_retry
+        self._dial_retry = min(2 * self._dial_retry, DIAL_RETRY_MAX_S)
+        if was_up:
+            self._owner.on_peer_down(self.peer)
+
+    def _dial(self, now: float) -> None:
+        self._dial_deadline = now + DIAL_TIMEOUT_S
+        self._dialled = self._next_place()
+        try:
+            found = self._owner.resolver.find(self._dialled)
+            if found is None:
+                self.next_dial = now + NAME_RETRY_S
+                return
+            family, place = found
+            if self._owner.tls is None and not is_loopback(place):
+                raise OSError("not a loopback address, and there is no TLS")
+            sock = socket.socket(family, socket.SOCK_STREAM | socket.SOCK_NONBLOCK)
+        except OSError as error:
+            logger.debug("raft_dial_failed peer=%s error=%s", self.peer.id, error)
+            self._misses += 1
+            self.close()
+            return
+        self.sock = sock
+        tune(sock)
+        code = sock.connect_ex(place)
+        if code not in (0, errno.EINPROGRESS):
+            self.close()
+            return
+        self._subscribe(sock, POLL_READ | POLL_WRITE | POLL_ERROR)
+
+    def _on_ready(self, _descr: int, events: int) -> None:
+        sock = self.sock
+        if sock is None:
+            return
+        if sock.getsockopt(socket.SOL_SOCKET, socket.SO_ERROR):
+            self.close()
+            return
+        try:
+            if not self.is_up:
+                self._step_up(sock)
+            elif events & POLL_WRITE:
+                assert self.stream is not None
+                self.stream.flush()
+                self._watch(self.stream)
+            if events & POLL_READ and self.is_up:
+                self._expect_silence()
+            if events & POLL_ERROR:
+                self.close()  # not before what it sent last was read
+        except (BadPacket, ssl.SSLError) as error:
+            self._owner.on_refused(self.peer.id, error)
+            self._dial_retry = DIAL_RETRY_MAX_S
+            self.close()
+        except OSError:
+            self.close()
+
+    def _step_up(self, sock: socket.socket) -> None:
+        """The next step after the socket is connected: handshake, then hello. Raises BadPacket, OSError."""
+        tls = self._owner.tls
+        if self.stream is None:
+            if sock.getsockname() == sock.getpeername():
+                # Dialling a free ephemeral port on loopback can connect a socket to itself.
+                self.close()
+                return
+            self._dial_deadline = monotonic() + HANDSHAKE_TIMEOUT_S
+            if tls is None:
+                self.stream = PlainStream(sock)
+            else:
+                self.stream = TlsStream(sock, tls.client, is_server=False)
+        stream = self.stream
+        if isinstance(stream, TlsStream):
+            is_done = self._owner.shake(stream)
+            self._watch(stream)
+            if not is_done:
+                return
+            assert tls is not None
+            self.node_id = self._owner.identify(stream)
+            admit(tls, self.node_id, self.peer.id)
+        self.is_up = True
+        self._up_at = monotonic()
+        self._subscribe(sock, POLL_READ | POLL_ERROR)
+        self.send(self._owner.hello(self.peer.id))
+        if self.is_up:
+            self._owner.on_peer_up(self.peer)
+
+    def _expect_silence(self) -> None:
+        """The peer never sends here. If there is something to read, it has gone, or is not a member."""
+        assert self.stream is not None
+        said = bytearray()
+        if not self.stream.receive(said, STRANGER_RECEIVE_BYTES) or said:
+            self.close()
+
+    def _watch(self, stream: Stream) -> None:
+        """Asks the poller for room in the socket while something waits."""
+        assert self.sock is not None
+        mask = POLL_READ | POLL_ERROR | (POLL_WRITE if stream.wants_write else 0)
+        if mask != self._mask:
+            self._subscribe(self.sock, mask)
+
+    def _subscribe(self, sock: socket.socket, mask: int) -> None:
+        self._mask = mask
+        self._owner.poller.subscribe(sock.fileno(), self._on_ready, mask)
+
+
+class Inbound:
+    """A stranger until its hello is accepted; then the messages of `peer` arrive here. `node_id` as in
+    Link."""
+
+    def __init__(self, owner: Owner, sock: socket.socket) -> None:
+        self._owner = owner
+        self.sock = sock
+        self.peer: Peer | None = None
+        self.node_id: NodeId | None = None
+        self.hello_deadline = monotonic() + HELLO_DEADLINE_S
+        self.is_open = True
+        # TLS costs memory: it begins with the stranger's first bytes.
+        self.stream: Stream | None = None if owner.tls else PlainStream(sock)
+        self._is_shaking = owner.tls is not None
+        self._wants_write = False
+        self._buffer = bytearray()
+        owner.poller.subscribe(sock.fileno(), self._on_ready, POLL_READ | POLL_ERROR)
+
+    def close(self) -> None:
+        if self.is_open:
+            self.is_open = False
+            self._owner.poller.unsubscribe(self.sock.fileno())
+            self.sock.close()
+            self.stream = None
+            self._buffer = bytearray()
+            self._owner.on_inbound_closed(self)
+
+    def _on_ready(self, _descr: int, events: int) -> None:
+        if not self.is_open:
+            return
+        try:
+            is_there = self._step()
+            # Messages from before the end count, too.
+            is_there = is_there and not events & POLL_ERROR
+            if self.stream is not None:
+                self._watch(self.stream)
+        except (BadPacket, OSError) as error:
+            self._owner.on_refused(self.peer.id if self.peer else "unknown", error)
+            is_there = False
+        if not is_there:
+            self.close()
+
+    def _step(self) -> bool:
+        """False once the peer is gone. Raises BadPacket, OSError."""
+        stream = self.stream
+        if stream is None:
+            assert self._owner.tls is not None
+            stream = TlsStream(self.sock, self._owner.tls.server, is_server=True)
+            self.stream = stream
+        if self._is_shaking:
+            assert isinstance(stream, TlsStream)
+            if not self._owner.shake(stream):
+                return True
+            self._is_shaking = False
+            self.node_id = self._owner.identify(stream)
+        limit = RECEIVE_BYTES_PER_EVENT_MAX if self.peer else STRANGER_RECEIVE_BYTES
+        is_there = stream.receive(self._buffer, limit)
+        self._deliver()
+        return is_there
+
+    def _watch(self, stream: Stream) -> None:
+        wants_write = stream.wants_write
+        if wants_write and self._wants_write:
+            stream.flush()
+            wants_write = stream.wants_write
+        if wants_write != self._wants_write:
+            self._wants_write = wants_write
+            mask = POLL_READ | POLL_ERROR | (POLL_WRITE if wants_write else 0)
+            self._owner.poller.subscribe(self.sock.fileno(), self._on_ready, mask)
+
+    def _deliver(self) -> None:
+        """Handles every whole frame. Raises BadPacket."""
+        buffer, offset = self._buffer, 0
+        prefix = wire.LENGTH.size
+        while self.is_open and len(buffer) - offset >= prefix:
+            (length,) = wire.LENGTH.unpack_from(buffer, offset)
+            if length > (wire.FRAME_BYTES_MAX if self.peer else wire.HELLO_BYTES_MAX):
+                raise BadPacket(f"a frame of {length} bytes")
+            end = offset + prefix + length
+            if end > len(buffer):
+                break
+            message = wire.decode(buffer[offset + prefix : end])
+            offset = end
+            if self.peer is None:
+                self._owner.on_hello(self, message)
+            else:
+                self._owner.on_message(self.peer, message)
+        if self.is_open:
+            del buffer[:offset]
