@@ -8,7 +8,7 @@ import os
 import pwd
 from collections.abc import Iterator
 
-from cube.adapters.process.host import read_text
+from cube.drivers.process.host import read_text
 from cube.model.spec import Protocol
 
 LOOKS_MAX = 100_000  # open files: a fifth of a second, and a host with more is told without a name

@@ -6,12 +6,12 @@ import os
 from collections.abc import Callable, Mapping
 from pathlib import Path
 
-from cube.adapters.docker_engine.settings import DockerSettings, OwnRegistry
 from cube.adapters.linux_network.identity import TaskIdentities
-from cube.adapters.process.driver import ProcessDriver
-from cube.adapters.process.settings import ProcessSettings
 from cube.agent.confined import why_no_processes
 from cube.config import Config, Switch
+from cube.drivers.docker.engine.settings import DockerSettings, OwnRegistry
+from cube.drivers.process.driver import ProcessDriver
+from cube.drivers.process.settings import ProcessSettings
 from cube.model.allowed import account_range
 from cube.model.ids import ClusterId, NodeId
 from cube.ports.clock import Clock
@@ -42,7 +42,7 @@ def make_drivers(
     docker = config.drivers.docker
     if docker.enabled is not Switch.OFF:
         # Here, since the SDK and what it needs take a fifth of the time in which an agent loads.
-        from cube.adapters.docker_driver import DockerDriver
+        from cube.drivers.docker.driver import DockerDriver
 
         settings = DockerSettings(
             host=docker.host or None,
@@ -90,7 +90,7 @@ def permit(drivers: Mapping[str, Driver], config: Config) -> None:
         said = config.drivers.process
         process.permit(said.allow, said.users, said.user)
     if docker is not None:
-        from cube.adapters.docker_driver import DockerDriver
+        from cube.drivers.docker.driver import DockerDriver
 
         assert isinstance(docker, DockerDriver)
         docker.permit(config.drivers.docker.allow)

@@ -13,8 +13,6 @@ from pathlib import Path
 from cube.adapters import entropy
 from cube.adapters.backup_files import BackupFiles
 from cube.adapters.prober import SocketProber
-from cube.adapters.process.lease import FILE as LEASE_FILE
-from cube.adapters.process.lease import read_lease, write_lease
 from cube.adapters.trust.gossip_seal import AesSeal
 from cube.adapters.trust.tickets import Ed25519Tickets
 from cube.adapters.udp import UdpDatagrams
@@ -24,6 +22,8 @@ from cube.agent.host import NodeHost
 from cube.agent.network import NodeNetworking
 from cube.agent.outside import Outside
 from cube.api.auth import Access
+from cube.drivers.process.lease import FILE as LEASE_FILE
+from cube.drivers.process.lease import read_lease, write_lease
 from cube.model.addresses import join_address
 from cube.model.ids import ClusterId
 from cube.ports.driver import Driver

@@ -39,7 +39,7 @@ class LaunchNetwork(msgspec.Struct, frozen=True):
 class LaunchLease(msgspec.Struct, frozen=True):
     """The task ends when its node was not acknowledged for `lost_after_ms`: with its stop signal at
     that time and with KILL `stop_timeout_ms` later. It was last at `from_ms`, on the host's monotonic
-    clock; later ones are in the node's lease file (adapters/process/lease.py)."""
+    clock; later ones are in the node's lease file (drivers/process/lease.py)."""
 
     from_ms: int
     lost_after_ms: int

@@ -21,10 +21,10 @@ from typing import Any
 import docker
 from benches.cluster import spread
 
-from cube.adapters.docker_engine import transport
-from cube.adapters.docker_engine.marks import Marks, time_ns
-from cube.adapters.docker_engine.request import container_config
-from cube.adapters.docker_engine.settings import DockerSettings
+from cube.drivers.docker.engine import transport
+from cube.drivers.docker.engine.settings import DockerSettings
+from cube.drivers.docker.labels import Marks, time_ns
+from cube.drivers.docker.request import container_config
 from cube.model.ids import ClusterId, NodeId, TaskId
 from cube.model.launch import Launch
 from tests.e2e.harness import TestCluster, wait_for

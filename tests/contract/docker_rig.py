@@ -14,9 +14,10 @@ import docker
 import docker.errors
 import msgspec
 
-from cube.adapters.docker_driver import DockerDriver, DockerSettings
-from cube.adapters.docker_engine import networks, transport
 from cube.adapters.system_clock import SystemClock
+from cube.drivers.docker import networks
+from cube.drivers.docker.driver import DockerDriver, DockerSettings
+from cube.drivers.docker.engine import transport
 from cube.model.ids import ClusterId, NodeId, TaskId
 from cube.model.launch import Launch, Observation
 from cube.model.spec import DockerOptions

@@ -8,7 +8,7 @@ from typing import Protocol
 
 import msgspec
 
-from cube.adapters.task_files import ROOTS, TaskFiles
+from cube.drivers.task_files import ROOTS, TaskFiles
 from cube.model.ids import NodeId, TaskId
 from cube.model.launch import Launch, LaunchFile, LaunchValue
 from cube.model.stored import StoredKind, StoredRef

@@ -14,10 +14,10 @@ import docker.errors
 import msgspec
 import pytest
 
-from cube.adapters.docker_driver import DockerSettings
-from cube.adapters.docker_engine import containers
-from cube.adapters.docker_engine import engine as engine_module
-from cube.adapters.docker_engine.engine import Engine
+from cube.drivers.docker import containers
+from cube.drivers.docker.driver import DockerSettings
+from cube.drivers.docker.engine import engine as engine_module
+from cube.drivers.docker.engine.engine import Engine
 from cube.model.errors import DriverFailed
 from cube.model.ids import TaskId
 from cube.model.launch import END_OF_PAST, Launch, LaunchPort, Observation, RunState
@@ -167,7 +167,7 @@ async def test_a_task_that_takes_too_much_memory_says_so(rig: DockerRig) -> None
 async def test_killed_children_of_a_task_that_goes_on_are_counted_and_told(
     rig: DockerRig, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("cube.adapters.docker_engine.events.OOM_LOOK_S", 0.1)
+    monkeypatch.setattr("cube.drivers.docker.events.OOM_LOOK_S", 0.1)
     eat = '(x=$(head -c 99999999 /dev/zero | tr "\\0" a))'
     launch = shell(rig.launch(new_task_id()), f"{eat}; {eat}; echo ready; sleep 1000")
     await run(rig, launch)

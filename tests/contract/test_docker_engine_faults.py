@@ -10,9 +10,9 @@ from pathlib import Path
 
 import pytest
 
-from cube.adapters.docker_driver import DockerDriver, DockerSettings
-from cube.adapters.docker_engine.engine import LOGS_MAX
 from cube.adapters.system_clock import SystemClock
+from cube.drivers.docker.driver import DockerDriver, DockerSettings
+from cube.drivers.docker.engine.engine import LOGS_MAX
 from cube.model.errors import DriverFailed
 from cube.model.ids import ClusterId, NodeId
 from cube.model.launch import Launch, Observation, RunState
@@ -191,7 +191,7 @@ class TestEngineFaults:
     async def test_streams_are_bounded_and_given_back(
         self, engine: PrivateEngine, rig: DockerRig, monkeypatch: pytest.MonkeyPatch
     ) -> None:
-        monkeypatch.setattr("cube.adapters.docker_engine.engine.STREAM_WAIT_S", 0.1)
+        monkeypatch.setattr("cube.drivers.docker.engine.engine.STREAM_WAIT_S", 0.1)
         # Silent after its first line: only closing can wake the threads that wait for a second one.
         launch = shell(rig.launch(new_task_id()), f"{OBEYS}echo tick; {WAITS}")
         await run(rig, launch)

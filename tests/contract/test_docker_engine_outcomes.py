@@ -14,9 +14,9 @@ from pathlib import Path
 import psutil
 import pytest
 
-from cube.adapters import docker_driver
-from cube.adapters.docker_driver import DockerDriver, DockerSettings
 from cube.adapters.system_clock import SystemClock
+from cube.drivers.docker import driver as docker_driver
+from cube.drivers.docker.driver import DockerDriver, DockerSettings
 from cube.model.errors import DriverFailed
 from cube.model.ids import ClusterId, NodeId
 from cube.model.launch import RunState

@@ -10,9 +10,9 @@ import msgspec
 import pytest
 
 from cube.adapters import host
-from cube.adapters.docker_driver import DockerDriver
 from cube.adapters.file_disk import FileDisk
 from cube.adapters.system_clock import SystemClock
+from cube.drivers.docker.driver import DockerDriver
 from cube.services.image_gc import ImageGc
 from cube.worker.images import ImageSettings
 from tests.builders import World

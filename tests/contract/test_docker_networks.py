@@ -10,8 +10,8 @@ from typing import Any
 import msgspec
 import pytest
 
-from cube.adapters.docker_engine import networks
-from cube.adapters.docker_engine.marks import network_names
+from cube.drivers.docker import networks
+from cube.drivers.docker.labels import network_names
 from cube.model.launch import Launch, LaunchNetwork, LaunchPort, RunState
 from cube.model.spec import Protocol
 from tests.contract.docker_rig import DockerRig, run

@@ -11,8 +11,8 @@ import docker.errors
 import msgspec
 import pytest
 
-from cube.adapters.docker_driver import DockerSettings
-from cube.adapters.docker_engine.parent_group import ParentGroup
+from cube.drivers.docker.driver import DockerSettings
+from cube.drivers.docker.parent_cgroup import ParentGroup
 from cube.model.allowed import ALLOW_WORDS, CAPABILITIES
 from cube.model.errors import DriverFailed
 from cube.model.spec import DockerOptions, MountSpec, MountType, Ulimit
@@ -165,7 +165,7 @@ async def test_container_is_created_below_the_parent_cgroup(
         raise DriverFailed("recorded", "the request was recorded", transient=False)
 
     monkeypatch.setattr(ParentGroup, "name", lambda *_: "cube.slice")
-    monkeypatch.setattr("cube.adapters.docker_engine.containers.start", start)
+    monkeypatch.setattr("cube.drivers.docker.containers.start", start)
     with pytest.raises(DriverFailed, match="recorded"):
         await run(rig, rig.launch(new_task_id()))
     assert parents == ["cube.slice"]

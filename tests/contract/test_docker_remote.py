@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from cube.adapters.docker_driver import DockerSettings
+from cube.drivers.docker.driver import DockerSettings
 from cube.model.errors import DriverFailed
 from cube.model.launch import RunState
 from cube.model.sessions import ExecOrder, FileOrder

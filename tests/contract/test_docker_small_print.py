@@ -5,7 +5,7 @@ from __future__ import annotations
 import msgspec
 import pytest
 
-from cube.adapters.docker_driver import DockerSettings
+from cube.drivers.docker.driver import DockerSettings
 from cube.model.spec import DockerOptions, MountSpec, MountType
 from tests.contract.docker_rig import DockerRig, run, shell
 from tests.contract.driver_cases import ended, new_task_id, read, text

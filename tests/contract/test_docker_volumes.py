@@ -8,8 +8,8 @@ import docker.errors
 import msgspec
 import pytest
 
-from cube.adapters.docker_driver import DockerDriver, DockerSettings
-from cube.adapters.docker_engine.marks import LABEL_CLUSTER
+from cube.drivers.docker.driver import DockerDriver, DockerSettings
+from cube.drivers.docker.labels import LABEL_CLUSTER
 from cube.model.errors import DriverFailed
 from cube.model.launch import Launch
 from cube.model.spec import MountSpec, MountType

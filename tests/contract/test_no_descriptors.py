@@ -13,9 +13,9 @@ import pytest
 from cube.adapters import descriptors, host
 from cube.adapters.host_ports import port_free
 from cube.adapters.prober import SocketProber
-from cube.adapters.process.host import start_time
-from cube.adapters.process.processes import is_process
-from cube.adapters.process.settings import ProcessSettings
+from cube.drivers.process.host import start_time
+from cube.drivers.process.processes import is_process
+from cube.drivers.process.settings import ProcessSettings
 from cube.model.errors import DriverFailed, Unavailable
 from cube.model.ids import NodeId
 from cube.model.launch import RunState

@@ -9,9 +9,9 @@ from pathlib import Path
 
 import pytest
 
-from cube.adapters.process.host import boot_id, stat_of
-from cube.adapters.process.lease import read_lease, write_lease
-from cube.adapters.process.wire import pack, unpack
+from cube.drivers.process.host import boot_id, stat_of
+from cube.drivers.process.lease import read_lease, write_lease
+from cube.drivers.process.wire import pack, unpack
 from cube.model.errors import DriverFailed
 from cube.model.launch import Launch, Observation, RunState
 from tests.contract.driver_cases import NEVER_MS, ended, new_task_id, read, text, until

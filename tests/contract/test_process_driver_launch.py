@@ -13,7 +13,7 @@ from pathlib import Path
 import msgspec
 import pytest
 
-from cube.adapters.process.settings import ProcessSettings
+from cube.drivers.process.settings import ProcessSettings
 from cube.model.errors import DriverFailed
 from cube.model.launch import Launch, RunState
 from cube.model.sessions import ExecOrder

@@ -17,14 +17,14 @@ import msgspec
 import pytest
 
 from cube.adapters import trees
-from cube.adapters.process import driver
-from cube.adapters.process.host import start_time, stat_of
-from cube.adapters.process.lease import FILE as LEASE_FILE
-from cube.adapters.process.orders import beside_order
-from cube.adapters.process.processes import is_process, read_pipe
-from cube.adapters.process.records import Claim, Exit, Run, read_record
-from cube.adapters.process.spawning import PACKAGE_ROOT
-from cube.adapters.process.wire import pack, unpack
+from cube.drivers.process import driver
+from cube.drivers.process.host import start_time, stat_of
+from cube.drivers.process.lease import FILE as LEASE_FILE
+from cube.drivers.process.orders import beside_order
+from cube.drivers.process.processes import is_process, read_pipe
+from cube.drivers.process.records import Claim, Exit, Run, read_record
+from cube.drivers.process.spawning import PACKAGE_ROOT
+from cube.drivers.process.wire import pack, unpack
 from cube.model.errors import DriverFailed
 from cube.model.ids import TaskId
 from cube.model.launch import Launch, LaunchLease, RunState
@@ -232,8 +232,8 @@ AGENT = """
 import asyncio, sys
 from pathlib import Path
 import msgspec
-from cube.adapters.process.driver import ProcessDriver
-from cube.adapters.process.settings import ProcessSettings
+from cube.drivers.process.driver import ProcessDriver
+from cube.drivers.process.settings import ProcessSettings
 from cube.model.launch import Launch
 
 async def main():
@@ -305,10 +305,10 @@ async def test_a_task_runs_on_when_the_files_of_its_release_are_gone(
 ) -> None:
     """As when the package is upgraded: a supervisor has loaded all that it will ever need."""
     old = tmp_path / "old-release"
-    shutil.copytree(Path(PACKAGE_ROOT) / "cube/adapters/process", old / "cube/adapters/process")
+    shutil.copytree(Path(PACKAGE_ROOT) / "cube/drivers/process", old / "cube/drivers/process")
     for package in ("cube", "cube/adapters"):
         (old / package / "__init__.py").touch()
-    monkeypatch.setattr("cube.adapters.process.spawning.PACKAGE_ROOT", str(old))
+    monkeypatch.setattr("cube.drivers.process.spawning.PACKAGE_ROOT", str(old))
     wait = "while [ ! -e go ]; do sleep 0.01; done; echo late; exit 7"
     one = daemon_launch(rig, rig.launch(new_task_id()), wait)
     other = leased(rig, rig.ignores_sigterm(rig.launch(new_task_id())), lost_after_ms=3_600_000)
@@ -415,7 +415,7 @@ async def test_a_supervisor_that_cannot_run_says_why(
     plain_rig: ProcessRig, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     rig = plain_rig
-    monkeypatch.setattr("cube.adapters.process.spawning.BOOTSTRAP", "raise SystemExit('no luck')")
+    monkeypatch.setattr("cube.drivers.process.spawning.BOOTSTRAP", "raise SystemExit('no luck')")
     with pytest.raises(DriverFailed) as failed:
         await rig.driver.start(rig.launch(new_task_id()))
     assert (failed.value.code, failed.value.transient) == ("supervisor_failed", True)

@@ -15,10 +15,10 @@ from pathlib import Path
 
 import pytest
 
-from cube.adapters.process.host import cgroup_pids
-from cube.adapters.process.settings import ProcessSettings
-from cube.adapters.process.spawning import PACKAGE_ROOT
-from cube.adapters.process.supervisor import BOOTSTRAP
+from cube.drivers.process.host import cgroup_pids
+from cube.drivers.process.settings import ProcessSettings
+from cube.drivers.process.spawning import PACKAGE_ROOT
+from cube.drivers.process.supervisor import BOOTSTRAP
 from cube.model.errors import DriverFailed
 from cube.model.launch import RunState
 from cube.model.spec import Ulimit
@@ -239,9 +239,9 @@ async def test_a_task_has_not_its_supervisors_standing_when_memory_runs_out(
     rig: ProcessRig, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     # Also where this user may not ask for less than usual, a supervisor may ask for more.
-    setting = "cube.adapters.process.supervisor.OOM_SCORE_ADJ = b'500'; main()"
-    bootstrap = BOOTSTRAP.replace("main()", f"import cube.adapters.process.supervisor; {setting}")
-    monkeypatch.setattr("cube.adapters.process.spawning.BOOTSTRAP", bootstrap)
+    setting = "cube.drivers.process.supervisor.OOM_SCORE_ADJ = b'500'; main()"
+    bootstrap = BOOTSTRAP.replace("main()", f"import cube.drivers.process.supervisor; {setting}")
+    monkeypatch.setattr("cube.drivers.process.spawning.BOOTSTRAP", bootstrap)
     launch = rig.shell(rig.launch(new_task_id()), "cat /proc/self/oom_score_adj")
     assert await output_of(rig, launch) == "999\n", "it has reserved nothing"
 
@@ -443,7 +443,7 @@ async def test_a_supervisor_is_small(rig: ProcessRig) -> None:
 def test_a_supervisor_imports_next_to_nothing() -> None:
     program = (
         "import sys; sys.path.insert(0, sys.argv[1]); "
-        "import cube.adapters.process.supervisor; print(*sys.modules)"
+        "import cube.drivers.process.supervisor; print(*sys.modules)"
     )
     done = subprocess.run(
         [sys.executable, "-I", "-S", "-c", program, PACKAGE_ROOT],
@@ -455,9 +455,9 @@ def test_a_supervisor_imports_next_to_nothing() -> None:
     heavy = {"json", "re", "enum", "contextlib", "typing", "asyncio", "msgspec", "subprocess"}
     assert modules & heavy == set()
     assert {name for name in modules if name.startswith("cube.adapters.")} == {
-        "cube.adapters.process",
+        "cube.drivers.process",
         *(
-            f"cube.adapters.process.{name}"
+            f"cube.drivers.process.{name}"
             for name in ("supervisor", "command", "host", "lease", "output", "wire")
         ),
     }

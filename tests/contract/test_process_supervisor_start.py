@@ -11,8 +11,8 @@ import pytest
 
 SUPERVISE = """
 import os, sys, time
-from cube.adapters.process import supervisor
-from cube.adapters.process.supervisor import Supervisor, signal
+from cube.drivers.process import supervisor
+from cube.drivers.process.supervisor import Supervisor, signal
 
 folder, number = sys.argv[1], int(sys.argv[2])
 setsid = os.setsid

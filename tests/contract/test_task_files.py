@@ -9,9 +9,9 @@ from pathlib import Path
 import msgspec
 import pytest
 
-from cube.adapters import task_files
-from cube.adapters.docker_engine.file_mounts import numeric_owner
-from cube.adapters.task_files import TaskFiles
+from cube.drivers import task_files
+from cube.drivers.docker.storage.file_mounts import numeric_owner
+from cube.drivers.task_files import TaskFiles
 from cube.model.errors import DriverFailed
 from cube.model.ids import ClusterId, NodeId, TaskId
 from cube.model.launch import Launch, LaunchFile, LaunchValue

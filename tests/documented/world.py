@@ -13,7 +13,7 @@ from pathlib import Path
 
 import docker
 
-from cube.adapters.docker_engine.marks import LABEL_CLUSTER
+from cube.drivers.docker.labels import LABEL_CLUSTER
 from tests.campaigns.standins import StandIns
 from tests.documented.pages import ROOT, Page
 from tests.documented.shell import COMMAND_S, FOLLOW_S

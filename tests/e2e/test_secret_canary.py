@@ -18,9 +18,9 @@ from pathlib import Path
 
 import pytest
 
-from cube.adapters.task_files import ROOTS
 from cube.api.call import Kind
 from cube.api.routes import ROUTES
+from cube.drivers.task_files import ROOTS
 from tests.e2e.harness import ROOT, Node, TestCluster, wait_for
 
 pytestmark = pytest.mark.e2e

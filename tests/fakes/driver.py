@@ -27,7 +27,7 @@ from dataclasses import dataclass, field
 
 import msgspec
 
-from cube.adapters.last_lines import last_lines
+from cube.drivers.last_lines import last_lines
 from cube.model.errors import DriverFailed
 from cube.model.ids import ClusterId, NodeId, TaskId
 from cube.model.images import ImagePulled, ImageSeen, pinned

@@ -6,8 +6,8 @@ import msgspec
 import pytest
 
 from cube.adapters.linux_network.network import Made
-from cube.adapters.process.records import Claim, Exit, Run, Verdict
 from cube.adapters.trust.gossip_seal import Heard
+from cube.drivers.process.records import Claim, Exit, Run, Verdict
 from cube.model.audit import AuditNote
 from cube.model.codec import decode, encode_command
 from cube.model.commands import Command, Noop

@@ -7,7 +7,7 @@ import math
 import random
 from collections.abc import Callable
 
-from cube.adapters.process.lease import AGENT_FIRST_MS
+from cube.drivers.process.lease import AGENT_FIRST_MS
 from cube.model.errors import DriverFailed
 from cube.model.ids import ClusterId, NodeId, TaskId
 from cube.model.launch import Launch, LaunchLease, RunState

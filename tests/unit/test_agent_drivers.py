@@ -71,7 +71,7 @@ async def test_what_jobs_may_ask_for_changes_while_the_agent_runs(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """The scheduler goes by the driver's attribute."""
-    monkeypatch.setattr("cube.adapters.process.driver.os.geteuid", lambda: 0)
+    monkeypatch.setattr("cube.drivers.process.driver.os.geteuid", lambda: 0)
     before = config(tmp_path, "on", insecure=False)
     after = build({"drivers": {"process": {"allow": ["root"], "users": ["web"]}}}, {}, {})
     drivers = make_drivers(before, ClusterId("c"), NodeId("n"), SystemClock())

@@ -7,8 +7,8 @@ from pathlib import Path
 import msgspec
 import pytest
 
-from cube.adapters.process.cgroups import detect, quota_us, shares, weight
-from cube.adapters.process.host import cgroup_pids, kill_round, oom_kills
+from cube.drivers.process.cgroups import detect, quota_us, shares, weight
+from cube.drivers.process.host import cgroup_pids, kill_round, oom_kills
 from cube.model.errors import DriverFailed
 from cube.model.ids import ClusterId, NodeId, TaskId
 from cube.model.launch import Launch

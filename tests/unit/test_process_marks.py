@@ -4,7 +4,7 @@ import subprocess
 
 import pytest
 
-from cube.adapters.process import host
+from cube.drivers.process import host
 
 
 def test_what_one_look_misses_in_the_middle_of_an_exec_is_killed_by_the_next(

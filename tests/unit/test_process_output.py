@@ -12,8 +12,8 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from cube.adapters.process.log_files import LogReader
-from cube.adapters.process.output import StreamFiles
+from cube.drivers.process.log_files import LogReader
+from cube.drivers.process.output import StreamFiles
 from cube.model.launch import LogChunk
 from tests.examples import examples
 

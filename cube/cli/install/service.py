@@ -11,10 +11,7 @@ from collections.abc import Mapping
 from pathlib import Path
 from typing import Any
 
-from cube.adapters.docker_engine.settings import CONTAINERS_GROUP
 from cube.adapters.linux_network.tools import attempt
-from cube.adapters.process.settings import CGROUP_PARENT, CGROUP_ROOT
-from cube.adapters.task_files import ROOTS
 from cube.agent.beating import is_ready
 from cube.agent.drivers import runs_processes
 from cube.agent.whereabouts import SystemHost
@@ -41,6 +38,9 @@ from cube.cli.install.unit_file import CONFIG, MARK, UnitSettings, unit
 from cube.cli.output import note, out
 from cube.cli.tokenfile import read_token
 from cube.config import Config
+from cube.drivers.docker.engine.settings import CONTAINERS_GROUP
+from cube.drivers.process.settings import CGROUP_PARENT, CGROUP_ROOT
+from cube.drivers.task_files import ROOTS
 from cube.model.addresses import is_loopback, join_address
 from cube.model.errors import Unavailable
 from cube.model.path_faults import firewalld_command

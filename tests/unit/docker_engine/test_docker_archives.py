@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from cube.adapters.docker_engine.files import LINK, absolute, is_unseen, owner_of, resolved
+from cube.drivers.docker.storage.files import LINK, absolute, is_unseen, owner_of, resolved
 from cube.model.sessions import ExecOrder, FileOrder, FileOwner
 
 

@@ -9,7 +9,7 @@ from typing import Any, TypeVar, cast
 
 import pytest
 
-from cube.adapters.docker_engine.connection import (
+from cube.drivers.docker.engine.connection import (
     HEAD_BYTES_MAX,
     PROBLEM_BYTES_MAX,
     WEATHER,

@@ -11,8 +11,9 @@ from typing import Any
 import msgspec
 import pytest
 
-from cube.adapters.docker_engine import ends as docker_ends
-from cube.adapters.docker_engine.ends import (
+from cube.drivers.docker import exit_causes as docker_ends
+from cube.drivers.docker.engine.failures import WEATHER, engine_down
+from cube.drivers.docker.exit_causes import (
     ENGINE,
     OUTSIDE,
     REMEMBERED,
@@ -21,8 +22,7 @@ from cube.adapters.docker_engine.ends import (
     read_history,
     who_ended,
 )
-from cube.adapters.docker_engine.failures import WEATHER, engine_down
-from cube.adapters.docker_engine.marks import HOST
+from cube.drivers.docker.labels import HOST
 from cube.model.errors import DriverFailed
 from cube.model.ids import TaskId
 from cube.model.launch import Observation, RunState

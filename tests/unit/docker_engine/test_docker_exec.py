@@ -13,9 +13,9 @@ from typing import Any
 import psutil
 import pytest
 
-from cube.adapters.docker_engine import exec as execs
-from cube.adapters.docker_engine import session as sessions
-from cube.adapters.docker_engine.exec import Prepared, kill_exec, kill_tree
+from cube.drivers.docker import exec as execs
+from cube.drivers.docker import session as sessions
+from cube.drivers.docker.exec import Prepared, kill_exec, kill_tree
 from cube.model.errors import DriverFailed
 from cube.model.ids import TaskId
 from cube.model.sessions import ExecOrder

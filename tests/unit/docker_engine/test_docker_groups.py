@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from cube.adapters.docker_engine.groups import kills_in, usage_of
+from cube.drivers.docker.cgroups import kills_in, usage_of
 from cube.model.launch import TaskStats
 
 ID = "f3" * 32
@@ -30,7 +30,7 @@ def test_kills_are_counted_in_the_containers_own_group(
     told: str, file: str, count: int, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(
-        "cube.adapters.docker_engine.groups.read_text", {"/proc/7/cgroup": told}.__getitem__
+        "cube.drivers.docker.cgroups.read_text", {"/proc/7/cgroup": told}.__getitem__
     )
     (tmp_path / file).parent.mkdir(parents=True, exist_ok=True)
     (tmp_path / file).write_text(COUNTS["v2" if file.endswith("events") else "v1"])

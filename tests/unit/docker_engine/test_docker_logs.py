@@ -12,9 +12,9 @@ import requests
 from hypothesis import given
 from hypothesis import strategies as st
 
-from cube.adapters.docker_engine.frames import read_entries
-from cube.adapters.docker_engine.output import batch_of
-from cube.adapters.last_lines import last_lines
+from cube.drivers.docker.engine.frames import read_entries
+from cube.drivers.docker.output import batch_of
+from cube.drivers.last_lines import last_lines
 from cube.model.launch import LogChunk
 
 STREAMS = {"stdout": 1, "stderr": 2}

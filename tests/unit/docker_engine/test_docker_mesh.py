@@ -5,8 +5,8 @@ from __future__ import annotations
 import asyncio
 from typing import Any
 
-from cube.adapters.docker_driver import DockerDriver
-from cube.adapters.docker_engine.settings import DockerSettings
+from cube.drivers.docker.driver import DockerDriver
+from cube.drivers.docker.engine.settings import DockerSettings
 from cube.model.ids import ClusterId, NodeId, TaskId
 from cube.model.launch import Launch, LaunchNetwork
 from tests.fakes.clock import FakeClock

@@ -2,7 +2,7 @@ from __future__ import annotations
 
 import pytest
 
-from cube.adapters.docker_engine.operations import operation_of
+from cube.drivers.docker.engine.operations import operation_of
 
 
 @pytest.mark.parametrize(

@@ -11,9 +11,9 @@ from typing import Any, cast
 import docker.errors
 import pytest
 
-from cube.adapters.docker_engine.engine import Engine
-from cube.adapters.docker_engine.marks import Raw
-from cube.adapters.docker_engine.parent_group import ParentGroup, start_below
+from cube.drivers.docker.engine.engine import Engine
+from cube.drivers.docker.labels import Raw
+from cube.drivers.docker.parent_cgroup import ParentGroup, start_below
 from cube.model.ids import TaskId
 from cube.model.launch import Observation, RunState
 

@@ -12,14 +12,14 @@ import msgspec
 import pytest
 import requests
 
-from cube.adapters.docker_engine import containers, mesh
-from cube.adapters.docker_engine.engine import describe
-from cube.adapters.docker_engine.failures import explain, own_pull_failed, shorten
-from cube.adapters.docker_engine.health import listed_health
-from cube.adapters.docker_engine.marks import Marks, network_names, observe, time_ns
-from cube.adapters.docker_engine.networks import routes, subnets
-from cube.adapters.docker_engine.request import check_allowed, container_config
-from cube.adapters.docker_engine.settings import DockerSettings
+from cube.drivers.docker import containers, mesh
+from cube.drivers.docker.engine.engine import describe
+from cube.drivers.docker.engine.failures import explain, own_pull_failed, shorten
+from cube.drivers.docker.engine.settings import DockerSettings
+from cube.drivers.docker.health import listed_health
+from cube.drivers.docker.labels import Marks, network_names, observe, time_ns
+from cube.drivers.docker.networks import routes, subnets
+from cube.drivers.docker.request import check_allowed, container_config
 from cube.model.allowed import ALLOW_WORDS, asks
 from cube.model.errors import DriverFailed
 from cube.model.ids import ClusterId, NodeId, TaskId

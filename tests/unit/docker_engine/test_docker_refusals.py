@@ -6,7 +6,7 @@ import docker.errors
 import pytest
 import requests
 
-from cube.adapters.docker_engine.failures import pull_failed, refused, shorten
+from cube.drivers.docker.engine.failures import pull_failed, refused, shorten
 
 START = (
     "failed to create shim task: OCI runtime create failed: runc create failed: unable to start "

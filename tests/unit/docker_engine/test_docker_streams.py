@@ -10,8 +10,8 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from cube.adapters.docker_engine.channel import WAITING_BYTES_MAX, Channel
-from cube.adapters.docker_engine.frames import FRAME_BYTES_MAX, HEADER, STREAMS, Frames
+from cube.drivers.docker.engine.channel import WAITING_BYTES_MAX, Channel
+from cube.drivers.docker.engine.frames import FRAME_BYTES_MAX, HEADER, STREAMS, Frames
 from cube.model.errors import DriverFailed
 
 

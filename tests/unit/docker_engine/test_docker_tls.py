@@ -16,10 +16,10 @@ import requests
 import urllib3
 from docker.tls import TLSConfig
 
-from cube.adapters.docker_engine.failures import WEATHER
-from cube.adapters.docker_engine.frames import HEADER, read_entries
-from cube.adapters.docker_engine.tls import TlsStream
-from cube.adapters.docker_engine.transport import connect
+from cube.drivers.docker.engine.failures import WEATHER
+from cube.drivers.docker.engine.frames import HEADER, read_entries
+from cube.drivers.docker.engine.tls import TlsStream
+from cube.drivers.docker.engine.transport import connect
 from cube.tls import client_context, new_context
 from tests.engine_certificates import make_certificates
 

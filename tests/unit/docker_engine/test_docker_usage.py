@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from cube.adapters.docker_engine.usage import stats_of
+from cube.drivers.docker.usage import stats_of
 from cube.model.launch import TaskStats
 
 TOLD = {

@@ -1,0 +1,166 @@
+"""Connections to the engine on the event loop itself, for what goes both ways or is large.
+
+The SDK blocks a thread, and loses what comes together with an answer's head. Here a slow reader makes the
+engine wait. Everything else goes through the SDK (engine.py).
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import json
+import ssl
+import urllib.parse
+from collections.abc import AsyncIterator
+from typing import Any
+
+import h11
+
+from cube.drivers.docker.engine.engine import CONNECT_S, Engine
+from cube.drivers.docker.engine.failures import engine_down, explain, shorten
+from cube.drivers.docker.engine.tls import TlsStream
+from cube.model.errors import DriverFailed
+from cube.tls import client_context
+
+HEAD_BYTES_MAX = 64 * 1024  # of an answer's head, and of a line between two chunks of its body
+PROBLEM_BYTES_MAX = 64 * 1024  # of an answer that says no; a piece more may come
+READ_BYTES = 32 * 1024
+DEFAULT_SOCKET = "/var/run/docker.sock"
+SWITCHED = 101  # the connection now belongs to what the request has asked for
+WEATHER = (OSError, ValueError, h11.RemoteProtocolError)
+
+
+class Connection:
+    """One connection, for one request and its answer. Its methods raise what is in WEATHER."""
+
+    def __init__(
+        self, reader: asyncio.StreamReader | TlsStream, writer: asyncio.StreamWriter | TlsStream
+    ) -> None:
+        self._reader, self._writer = reader, writer
+        self._http = h11.Connection(h11.CLIENT, max_incomplete_event_size=HEAD_BYTES_MAX)
+        self._early = b""  # came together with the head of an answer that changed the protocol
+        self.status = 0  # of the answer
+
+    async def request(
+        self, method: str, target: str, headers: dict[str, str], body: bytes = b""
+    ) -> None:
+        """Send a whole request, and read the head of the answer."""
+        await self.begin(method, target, {"Content-Length": str(len(body)), **headers})
+        if body:
+            await self.send(body)
+        await self.send(b"")
+        await self.read_head()
+
+    async def begin(self, method: str, target: str, headers: dict[str, str]) -> None:
+        fields = [("Host", "docker"), *headers.items()]
+        await self._send(h11.Request(method=method, target=target, headers=fields))
+
+    async def send(self, data: bytes) -> None:
+        """Send more of the request's body. No data: it ends here."""
+        await self._send(h11.Data(data=data) if data else h11.EndOfMessage())
+
+    async def _send(self, event: h11.Request | h11.Data | h11.EndOfMessage) -> None:
+        await self.write(self._http.send(event) or b"")
+
+    async def read_head(self) -> None:
+        answer = await self._receive()
+        assert isinstance(answer, h11.Response | h11.InformationalResponse)
+        self.status = answer.status_code
+        if self.status == SWITCHED:
+            self._early = self._http.trailing_data[0]
+
+    async def body(self) -> AsyncIterator[bytes]:
+        """The answer's body, in pieces. Raises, too, when it ends too soon."""
+        while isinstance(event := await self._receive(), h11.Data):
+            yield bytes(event.data)
+
+    async def _receive(self) -> object:
+        while True:
+            event = self._http.next_event()
+            if event is not h11.NEED_DATA:
+                return event
+            self._http.receive_data(await self._reader.read(READ_BYTES))
+
+    async def read(self) -> bytes:
+        """What comes after an answer that changed the protocol. Nothing: the other end has ended."""
+        data, self._early = self._early, b""
+        return data or await self._reader.read(READ_BYTES)
+
+    async def write(self, data: bytes) -> None:
+        """To the other end as it is: after an answer that changed the protocol."""
+        self._writer.write(data)
+        await self._writer.drain()
+
+    def write_eof(self) -> None:
+        """The other end finds that nothing follows. What it sends can still be read."""
+        self._writer.write_eof()
+
+    async def problem(self) -> DriverFailed:
+        """What the answer that was no success means."""
+        with contextlib.suppress(*WEATHER, TimeoutError):
+            async with asyncio.timeout(CONNECT_S):
+                data = b""
+                async for piece in self.body():
+                    data += piece
+                    if len(data) > PROBLEM_BYTES_MAX:
+                        break
+                text = shorten(str(json.loads(data)["message"]))
+                code, transient, _ = explain(text) or ("engine_error", self.status >= 500, "")
+                return DriverFailed(code, f"Docker Engine: {text}", transient=transient)
+        return DriverFailed(
+            "engine_error", f"Docker Engine: HTTP status {self.status}", transient=True
+        )
+
+    async def close(self) -> None:
+        self._writer.close()
+        with contextlib.suppress(*WEATHER):
+            await self._writer.wait_closed()
+
+
+async def connect(engine: Engine) -> Connection:
+    """Raises DriverFailed."""
+    await engine.check()
+    where = engine.where
+    url = str(where.get("base_url") or f"unix://{DEFAULT_SOCKET}")
+    try:
+        async with asyncio.timeout(CONNECT_S):
+            return await _open(url, where)
+    except (*WEATHER, TimeoutError) as error:
+        raise engine_down(f"the Docker Engine at {url}: {str(error) or 'timed out'}") from None
+
+
+async def _open(url: str, where: dict[str, Any]) -> Connection:
+    scheme, _, rest = url.partition("://")
+    if scheme in ("unix", "http+unix"):
+        path = "/" + urllib.parse.unquote(rest).lstrip("/")
+        return Connection(*await asyncio.open_unix_connection(path))
+    if scheme not in ("tcp", "http", "https"):
+        raise DriverFailed(
+            "not_supported", f"unsupported address of an engine: {scheme}://", transient=False
+        )
+    parts = urllib.parse.urlsplit(f"//{rest}")
+    tls = _context(where) if scheme == "https" or where.get("tls") else None
+    port = parts.port or (2375 if tls is None else 2376)
+    host = parts.hostname or "localhost"
+    reader, writer = await asyncio.open_connection(host, port)
+    if tls is None:
+        return Connection(reader, writer)
+    stream = TlsStream(reader, writer, tls, host)
+    try:
+        await stream.handshake()
+    except BaseException:
+        writer.close()
+        raise
+    return Connection(stream, stream)
+
+
+def _context(where: dict[str, Any]) -> ssl.SSLContext:
+    """As the SDK's TLSConfig says it."""
+    config = where.get("tls")
+    is_verified = getattr(config, "verify", True)
+    context = client_context(getattr(config, "ca_cert", None) if is_verified else None)
+    if not is_verified:
+        context.check_hostname, context.verify_mode = False, ssl.CERT_NONE
+    if cert := getattr(config, "cert", None):
+        context.load_cert_chain(*cert)
+    return context

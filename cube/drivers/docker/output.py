@@ -1,0 +1,203 @@
+"""What tasks have written, over all attempts whose containers are still there."""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import AsyncIterator
+from functools import partial
+
+import docker.errors
+import msgspec
+import requests
+
+from cube.drivers.docker import containers
+from cube.drivers.docker.engine.channel import Channel, wait_for_ever
+from cube.drivers.docker.engine.engine import CONNECT_S, Engine, describe
+from cube.drivers.docker.engine.failures import WEATHER, engine_down, refused
+from cube.drivers.docker.engine.frames import read_entries
+from cube.drivers.docker.labels import Found, Marks, time_ms, time_ns
+from cube.drivers.last_lines import last_lines
+from cube.model.errors import DriverFailed
+from cube.model.ids import TaskId
+from cube.model.launch import END_OF_PAST, LogChunk
+
+TAIL_BYTES_MAX = 8 << 20  # held in memory to find the last lines; older ones are left out
+READ_SILENCE_S = 30.0  # when not following, the engine has everything at hand
+STAMP_BYTES = 30  # "2006-01-02T15:04:05.000000000Z", then a space
+STAMP_MS_BYTES = 23  # of them, to the millisecond
+CHUNK_COST_BYTES = 64  # beside its data: many short lines are a lot, too
+
+
+class LogRequest(msgspec.Struct, frozen=True):
+    """`since_ns` 0: from the beginning. `tail` None: all."""
+
+    streams: tuple[str, ...]
+    tail: int | None = None
+    since_ns: int = 0
+    follow: bool = False
+
+
+class Batch(msgspec.Struct, frozen=True):
+    """What came at once; lines of one stream and one millisecond are one chunk. `until`: when the last of
+    them was written, as the engine says it."""
+
+    chunks: list[LogChunk]
+    until: bytes
+
+
+async def read_output(
+    engine: Engine, marks: Marks, task_id: TaskId, wanted: LogRequest
+) -> AsyncIterator[LogChunk]:
+    """cube.ports.driver.Driver.logs. Follows into a later attempt that is there when one has ended."""
+    found = await _containers_of(engine, marks, task_id)
+    if not found:
+        return
+    since_ns, newest = wanted.since_ns, found[-1]
+    past = msgspec.structs.replace(wanted, follow=False)
+    if wanted.tail is not None:
+        last, until = await _last_lines(engine, found, past, wanted.tail)
+        since_ns = time_ns(until) + 1 if until else since_ns
+        for chunk in last:
+            yield chunk
+        if wanted.follow:
+            yield END_OF_PAST
+    else:
+        for earlier in found if not wanted.follow else found[:-1]:
+            async for batch in _read(engine, earlier, past):
+                for chunk in batch.chunks:
+                    yield chunk
+    if not wanted.follow:
+        return
+    # From the last line that was sent; with none sent and a tail of 0, from now.
+    live = LogRequest(wanted.streams, 0 if wanted.tail == 0 else None, since_ns, follow=True)
+    one: Found | None = newest
+    while one is not None:
+        async for batch in _read(engine, one, live):
+            for chunk in batch.chunks:
+                yield chunk
+        ended = one.attempt
+        later = await _containers_of(engine, marks, task_id)
+        one = next((other for other in later if other.attempt > ended), None)
+        live = msgspec.structs.replace(live, tail=None, since_ns=wanted.since_ns)
+
+
+async def _containers_of(engine: Engine, marks: Marks, task_id: TaskId) -> list[Found]:
+    return await engine.call(partial(containers.listing, marks=marks, task_id=task_id))
+
+
+async def _last_lines(
+    engine: Engine, found: list[Found], wanted: LogRequest, count: int
+) -> tuple[list[LogChunk], str]:
+    """Of all attempts together, oldest first; and when the last of them was written, empty: there is
+    none."""
+    chunks: list[LogChunk] = []
+    until = b""
+    for one in reversed(found):
+        missing = count - sum(chunk.data.count(b"\n") for chunk in chunks)
+        if missing <= 0:
+            break
+        # The engine counts both streams, so it can only help when both are wanted.
+        is_both = len(set(wanted.streams)) > 1
+        asked = msgspec.structs.replace(wanted, tail=missing if is_both else None)
+        kept: deque[LogChunk] = deque()
+        lines = size_bytes = 0
+        async for batch in _read(engine, one, asked):
+            until = until if chunks else batch.until
+            for chunk in batch.chunks:
+                kept.append(chunk)
+                lines += chunk.data.count(b"\n")
+                size_bytes += len(chunk.data)
+                while size_bytes > TAIL_BYTES_MAX or lines - kept[0].data.count(b"\n") > missing:
+                    gone = kept.popleft().data
+                    lines -= gone.count(b"\n")
+                    size_bytes -= len(gone)
+        chunks = [*kept, *chunks]
+    return last_lines(chunks, count), until.decode(errors="replace")
+
+
+async def _read(engine: Engine, one: Found, wanted: LogRequest) -> AsyncIterator[Batch]:
+    if not wanted.streams:
+        return
+    channel: Channel[Batch] = Channel()
+    await engine.spawn("logs", lambda: _read_blocking(engine, one, wanted, channel))
+    try:
+        async for batches in channel.batches():
+            for batch in batches:
+                yield batch
+    finally:
+        channel.close()
+
+
+def _read_blocking(engine: Engine, one: Found, wanted: LogRequest, channel: Channel[Batch]) -> None:
+    """On a thread: finishes the channel. A container that is gone has no output."""
+    failure: DriverFailed | None = None
+    try:
+        with _request(engine, one.id, wanted) as response:
+            channel.attach(response)
+            if response.status_code == requests.codes.not_found:
+                pass
+            elif not response.ok:
+                failure = refused(docker.errors.APIError(response.reason, response, response.text))
+            else:
+                if wanted.follow:
+                    wait_for_ever(response)
+                for entries in read_entries(response, has_tty=one.has_tty):
+                    batch = batch_of(entries)
+                    size = sum(len(chunk.data) + CHUNK_COST_BYTES for chunk in batch.chunks)
+                    if entries and not channel.put(batch, size):
+                        break
+    except (*WEATHER, ValueError) as error:
+        if not channel.is_closed:
+            failure = engine_down(f"lost the output: {describe(error)}")
+    channel.finish(failure)
+
+
+def _request(engine: Engine, container_id: str, wanted: LogRequest) -> requests.Response:
+    """Not the SDK's logs(): that one drops which stream a piece is of."""
+    client = engine.client()
+    return client.get(
+        f"{client.base_url}/v{client.api_version}/containers/{container_id}/logs",
+        params=_parameters(wanted),
+        stream=True,
+        timeout=(CONNECT_S, READ_SILENCE_S),
+    )
+
+
+def _parameters(wanted: LogRequest) -> dict[str, str | int]:
+    seconds, ns = divmod(wanted.since_ns, 1_000_000_000)
+    parameters: dict[str, str | int] = {
+        "stdout": int("stdout" in wanted.streams),
+        "stderr": int("stderr" in wanted.streams),
+        "timestamps": 1,
+        "follow": int(wanted.follow),
+        "tail": "all" if wanted.tail is None else str(wanted.tail),
+    }
+    if wanted.since_ns > 0:
+        parameters["since"] = f"{seconds}.{ns:09}"
+    return parameters
+
+
+def batch_of(entries: list[tuple[str, bytes]]) -> Batch:
+    """`entries`: (stream, data), each a line or 16 KiB of a longer one, after its time."""
+    chunks: list[LogChunk] = []
+    parts: list[bytes] = []
+    latest: tuple[str, bytes] | None = None  # stream and millisecond of `parts`
+    until = b""
+
+    def close() -> None:
+        if latest is not None:
+            stream, stamp = latest
+            at_ms = time_ms(f"{stamp.decode(errors='replace')}Z") if stamp else 0
+            chunks.append(LogChunk(stream, b"".join(parts), at_ms))
+
+    for stream, data in entries:
+        stamp = b""
+        if data[STAMP_BYTES : STAMP_BYTES + 1] == b" ":
+            stamp, until = data[:STAMP_MS_BYTES], data[:STAMP_BYTES]
+            data = data[STAMP_BYTES + 1 :]
+        if latest != (stream, stamp):
+            close()
+            latest, parts = (stream, stamp), []
+        parts.append(data)
+    close()
+    return Batch(chunks, until)

@@ -1,0 +1,157 @@
+"""The parent cgroup of this host's containers, on cgroup v2.
+
+The kernel weighs a group only against its siblings, and protects its memory only as far as its
+parent's is protected. So containers get a top-level parent with the sum of their reservations, on
+the same scale as the parent of process tasks. The two are separate because systemd owns the groups
+below a slice. The model is the kubelet's `kubepods.slice`. Nothing here can fail a task.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import json
+import logging
+import os
+import re
+import socket
+import subprocess
+from collections.abc import Callable, Mapping
+from pathlib import Path
+
+import docker.errors
+
+from cube.drivers.docker.engine.engine import Client, Engine
+from cube.drivers.docker.engine.settings import CONTAINERS_GROUP
+from cube.drivers.docker.labels import Raw
+from cube.drivers.docker.request import CPU_SHARES_MIN, CPU_SHARES_PER_CORE
+from cube.drivers.process.cgroups import weight
+from cube.drivers.process.settings import CGROUP_ROOT
+from cube.model.errors import DriverFailed
+from cube.model.launch import Observation
+from cube.model.resources import Resources
+
+log = logging.getLogger(__name__)
+
+ENGINE_CONFIG = Path("/etc/docker/daemon.json")
+UPDATE_DELAY_S = 1.0  # containers that start or end together cost one update
+RETRY_S = 30.0
+SYSTEMCTL_TIMEOUT_S = 10.0
+
+# The value of CgroupParent for each cgroup driver of the engine. Both name the same directory.
+_PARENTS = {"systemd": CONTAINERS_GROUP, "cgroupfs": f"/{CONTAINERS_GROUP}"}
+_CONTAINER_ID = re.compile(r"[0-9a-f]{64}")
+
+
+def parent_for(facts: Mapping[str, str], hostname: str) -> str:
+    """Return CgroupParent for an engine, or "" unless it runs as root on this host's cgroup v2."""
+    if facts["cgroup"] != "2" or facts["userns"] == "rootless" or facts["hostname"] != hostname:
+        return ""
+    return _PARENTS.get(facts["cgroup_driver"], "")
+
+
+def start_below(parent: str, config: Raw, start: Callable[[Raw], Observation]) -> Observation:
+    """Start a container below `parent`, or without it if the engine refuses.
+
+    Every refusal counts, because engines and runtimes word their cgroup errors differently.
+    """
+    if not parent:
+        return start(config)
+    # Without shares, a container that reserves nothing would get the kernel's default weight.
+    host_config = {"CpuShares": CPU_SHARES_MIN, **config["HostConfig"], "CgroupParent": parent}
+    try:
+        return start({**config, "HostConfig": host_config})
+    except docker.errors.APIError as error:
+        seen = start(config)
+        log.warning("docker_cgroup_parent_refused task=%s cause=%s", seen.task_id, error)
+        return seen
+
+
+class ParentGroup:
+    """Keeps the parent's weight and protected memory at the sum of its containers' reservations.
+
+    The members are read from the kernel, so agents that share an engine compute the same sum.
+    """
+
+    def __init__(
+        self,
+        engine: Callable[[], Engine],
+        root: Path = Path(CGROUP_ROOT),
+        engine_config: Path = ENGINE_CONFIG,
+    ) -> None:
+        self._engine = engine
+        self._directory = root / CONTAINERS_GROUP
+        self._engine_config = engine_config
+        self._is_writable = os.access(root / "cgroup.subtree_control", os.W_OK)
+        self._reserved: dict[str, Resources] = {}  # by container id
+        self._is_stale = False
+        self._updating: asyncio.Task[None] | None = None
+
+    def name(self, facts: Mapping[str, str]) -> str:
+        """Return CgroupParent for a new container, or "" to leave the choice to the engine."""
+        if not self._is_writable:
+            return ""
+        with contextlib.suppress(OSError, ValueError, AttributeError):
+            if json.loads(self._engine_config.read_bytes()).get("cgroup-parent"):
+                return ""  # containers must not escape the limits of an administrator's own group
+        return parent_for(facts, socket.gethostname())
+
+    def update_soon(self) -> None:
+        """Schedule an update in the background."""
+        self._is_stale = True
+        if self._is_writable and (self._updating is None or self._updating.done()):
+            self._updating = asyncio.create_task(self._keep_updated(), name="docker parent group")
+
+    async def close(self) -> None:
+        if self._updating is not None:
+            self._updating.cancel()
+            await asyncio.wait({self._updating})
+
+    async def _keep_updated(self) -> None:
+        while self._is_stale:
+            await asyncio.sleep(UPDATE_DELAY_S)
+            self._is_stale = False
+            try:
+                await self.update()
+            except (DriverFailed, OSError, subprocess.SubprocessError) as error:
+                log.warning("docker_reservations_not_set cause=%s", error)
+                self._is_stale = True
+                await asyncio.sleep(RETRY_S)
+
+    async def update(self) -> None:
+        """Set the parent's values now. Raises DriverFailed, OSError or SubprocessError."""
+        facts = await self._engine().facts()
+        if not self._directory.is_dir() or not parent_for(facts, socket.gethostname()):
+            return
+        total = await self._engine().call(self._total)
+        await asyncio.to_thread(self._apply, total, facts["cgroup_driver"])
+
+    def _total(self, client: Client) -> Resources:
+        members = set(_CONTAINER_ID.findall(" ".join(os.listdir(self._directory))))
+        reserved = self._reserved = {
+            member: known for member in members if (known := self._reserved.get(member))
+        }
+        for member in members - reserved.keys():
+            with contextlib.suppress(docker.errors.NotFound):  # removed, or of another engine
+                limits = client.inspect_container(member)["HostConfig"]
+                cpu_milli = round(limits["CpuShares"] * 1000 / CPU_SHARES_PER_CORE)
+                reserved[member] = Resources(cpu_milli, limits["MemoryReservation"])
+        return sum(reserved.values(), Resources())
+
+    def _apply(self, total: Resources, cgroup_driver: str) -> None:
+        if cgroup_driver == "systemd":
+            # At each reload, systemd overwrites values that were written to its groups directly.
+            values = (f"CPUWeight={weight(total.cpu_milli)}", f"MemoryLow={total.memory_bytes}")
+            subprocess.run(
+                ["systemctl", "set-property", "--runtime", CONTAINERS_GROUP, *values],
+                stdin=subprocess.DEVNULL,
+                check=True,
+                timeout=SYSTEMCTL_TIMEOUT_S,
+            )
+            return
+        for file, value in (
+            ("cpu.weight", weight(total.cpu_milli)),
+            ("memory.low", total.memory_bytes),
+        ):
+            if (self._directory / file).exists():  # a kernel may lack a controller
+                (self._directory / file).write_text(str(value))

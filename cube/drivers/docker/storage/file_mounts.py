@@ -1,0 +1,93 @@
+"""Secrets and configs of a container: files in the host's memory, each mounted on its own."""
+
+from __future__ import annotations
+
+import asyncio
+import re
+from functools import partial
+
+import msgspec
+
+from cube.drivers.docker.engine.engine import Client, Engine
+from cube.drivers.docker.labels import Marks, Raw
+from cube.drivers.docker.storage.copies import copy_files
+from cube.drivers.docker.storage.files import owner_of, read_accounts
+from cube.drivers.docker.storage.scratch import scratch_container
+from cube.drivers.task_files import PASSED_BY_ALL, PASSED_BY_US, Owner, TaskFiles
+from cube.model.copies import is_file_volume
+from cube.model.launch import Launch
+from cube.model.spec import ID_MAX, MountSpec, MountType
+
+_IDS = re.compile(r"([0-9]{1,10})(?::([0-9]{1,10}))?")
+OWNERS_CACHED_MAX = 256
+
+
+class FileMounts:
+    """Provide the secrets and configs of a node's containers."""
+
+    def __init__(self, marks: Marks, files: TaskFiles) -> None:
+        self._marks = marks
+        self._files = files
+        self._scratch = asyncio.Lock()  # one scratch container at a time
+        self._owners: dict[tuple[str, str], Owner] = {}  # by image id and user
+
+    async def provide(self, engine: Engine, launch: Launch, image: str, userns: str) -> Launch:
+        """Write the launch's files, and return the launch with their mounts.
+
+        The result is only for the engine: its bind mounts are not subject to the node's rules. `userns` is
+        the engine fact of that name. Raises DriverFailed.
+        """
+        owner = await self._owner(engine, launch, image)
+        if any(file.copy_to for file in launch.files) or any(map(is_file_volume, launch.mounts)):
+            copy = partial(
+                copy_files, marks=self._marks, launch=launch, image=image, owner=owner or (0, 0)
+            )
+            async with self._scratch:
+                launch = await engine.call(copy)
+        mode = PASSED_BY_ALL if userns else PASSED_BY_US
+        written = await asyncio.to_thread(self._files.write, launch, owner, mode=mode)
+        mounts = tuple(
+            MountSpec(MountType.BIND, file.target, str(path), read_only=True)
+            for file, path in written
+        )
+        return msgspec.structs.replace(launch, mounts=launch.mounts + mounts)
+
+    async def _owner(self, engine: Engine, launch: Launch, image: str) -> Owner | None:
+        """Return the user that the task runs as, or None if that is root or does not matter."""
+        if owner := numeric_owner(launch.user):
+            return owner
+        if not any(file.copy_to or not file.mode & 0o004 for file in launch.files):
+            return None
+        inspected = await engine.call(partial(_inspect, image=image))
+        user = launch.user or (inspected.get("Config") or {}).get("User") or ""
+        if user in ("", "root"):
+            return None
+        key = (inspected["Id"], user)
+        async with self._scratch:
+            if key not in self._owners:
+                owner = await engine.call(partial(_look_up, node_id=launch.node_id, key=key))
+                if len(self._owners) >= OWNERS_CACHED_MAX:
+                    self._owners.clear()
+                self._owners[key] = owner
+            return self._owners[key]
+
+
+def _inspect(client: Client, image: str) -> Raw:
+    inspected: Raw = client.inspect_image(image)  # type: ignore[no-untyped-call]
+    return inspected
+
+
+def _look_up(client: Client, node_id: str, key: tuple[str, str]) -> Owner:
+    image, user = key
+    with scratch_container(client, node_id, image) as scratch:
+        owner = owner_of(user, partial(read_accounts, client, scratch))
+    return owner.uid, owner.gid
+
+
+def numeric_owner(user: str) -> Owner | None:
+    """Return the ids in `UID` or `UID:GID`, or None if `user` has another form."""
+    ids = _IDS.fullmatch(user)
+    if ids is None:
+        return None
+    owner = (int(ids[1]), int(ids[2] or 0))
+    return owner if max(owner) <= ID_MAX else None  # the engine reports what is wrong with it

@@ -1,0 +1,105 @@
+"""Short-lived containers that give access to the files of an image or a volume before a task starts.
+
+The engine reads and writes a container's files without running it, and resolves links inside the container.
+The agent therefore never opens a path that a task controls.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import io
+import tarfile
+from collections.abc import Iterator, Sequence
+
+import docker.errors
+import msgspec
+
+from cube.drivers.docker.engine.engine import Client
+from cube.drivers.docker.labels import LABEL_NODE, Raw
+
+LABEL_SCRATCH = "cube.scratch"  # the id of the node that made it
+MEMORY_BYTES = 64 << 20
+PIDS_MAX = 16
+TAR_OVERHEAD_BYTES = 64 << 10
+
+
+class Entry(msgspec.Struct, frozen=True):
+    """A path in a container. `data` is None unless it is a regular file within the size limit."""
+
+    header: tarfile.TarInfo
+    data: bytes | None
+    is_empty_directory: bool = False
+
+
+_NO_FILE = tarfile.TarInfo()
+_NO_FILE.type = tarfile.FIFOTYPE
+UNREADABLE = Entry(_NO_FILE, None)
+
+
+@contextlib.contextmanager
+def scratch_container(
+    client: Client,
+    node_id: str,
+    image: str,
+    mounts: Sequence[Raw] = (),
+    command: Sequence[str] = (),
+) -> Iterator[str]:
+    """Create a container without starting it, yield its id, and remove it.
+
+    A node has only one at a time: any other is left over from an agent that was killed, and is removed.
+    """
+    for left in client.containers(all=True, filters={"label": f"{LABEL_SCRATCH}={node_id}"}):
+        _remove(client, left["Id"])
+    config = {
+        "Image": image,
+        "Entrypoint": list(command or ["true"]),
+        "User": "0",
+        "WorkingDir": "/",
+        "Healthcheck": {"Test": ["NONE"]},
+        # The image's labels must not make it look like a task.
+        "Labels": {LABEL_SCRATCH: node_id, LABEL_NODE: ""},
+        "HostConfig": {
+            "Mounts": list(mounts),
+            "NetworkMode": "none",
+            "CapDrop": ["ALL"],
+            "CapAdd": ["DAC_OVERRIDE", "FOWNER"],
+            "SecurityOpt": ["no-new-privileges"],
+            "Memory": MEMORY_BYTES,
+            "PidsLimit": PIDS_MAX,
+            "LogConfig": {"Type": "none"},
+        },
+    }
+    made: Raw = client.create_container_from_config(config)  # type: ignore[no-untyped-call]
+    try:
+        yield made["Id"]
+    finally:
+        _remove(client, made["Id"])
+
+
+def _remove(client: Client, container_id: str) -> None:
+    with contextlib.suppress(docker.errors.NotFound):
+        client.remove_container(container_id, force=True, v=True)  # v: only anonymous volumes
+
+
+def read_entry(client: Client, container_id: str, path: str, bytes_max: int) -> Entry | None:
+    """Return what is at `path`, without following a link there. Return None if there is nothing."""
+    try:
+        pieces, _ = client.get_archive(container_id, path, chunk_size=TAR_OVERHEAD_BYTES)
+    except docker.errors.NotFound:
+        return None
+    archive = bytearray()
+    with contextlib.closing(pieces):
+        for piece in pieces:
+            archive += piece
+            if len(archive) > bytes_max + TAR_OVERHEAD_BYTES:
+                break
+    try:
+        with tarfile.open(fileobj=io.BytesIO(archive), mode="r:") as tar:
+            header = tar.next() or _NO_FILE
+            if header.isdir():
+                return Entry(header, None, is_empty_directory=tar.next() is None)
+            is_readable = header.isreg() and header.size <= bytes_max
+            file = tar.extractfile(header) if is_readable else None
+            return Entry(header, None if file is None else file.read())
+    except (tarfile.TarError, EOFError):
+        return UNREADABLE
