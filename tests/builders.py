@@ -7,6 +7,7 @@ import itertools
 from collections.abc import Iterable
 from typing import Any
 
+from cube.cluster.state_feed import AppliedEntry, StateFeed
 from cube.jobfile.read import parse_tree
 from cube.model import commands as c
 from cube.model.audit import AuditNote
@@ -21,7 +22,6 @@ from cube.model.resources import Resources
 from cube.model.spec import DriverName, GroupSpec, JobSpec, JobType, UpdatePolicy
 from cube.model.task import Task
 from cube.ports.cluster import AppliedEvents
-from cube.services.state_feed import AppliedEntry, StateFeed
 from cube.statemachine.apply import Step, apply
 
 GIB = 1 << 30
@@ -94,7 +94,7 @@ def commit(feed: StateFeed, body: c.Body, at_ms: int = 0) -> AppliedEntry:
 class Machine:
     """The cluster's state by hand: entries are numbered, stamped and applied one after the other.
 
-    `published`: the events so far. Loops of a node follow it as they do services.state_feed.States.
+    `published`: the events so far. Loops of a node follow it as they do cluster.state_feed.States.
     """
 
     def __init__(self, *nodes: str | NodeFacts, state: ClusterState | None = None) -> None:

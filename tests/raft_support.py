@@ -11,13 +11,13 @@ from typing import Protocol
 import msgspec
 
 from cube.adapters.system_clock import SystemClock
+from cube.cluster.log_follower import LogFollower
+from cube.cluster.state_feed import StateFeed
 from cube.model.errors import OutcomeUnknown, Unavailable
 from cube.model.ids import NodeId
 from cube.ports.cluster import LogRequest
 from cube.ports.log import Log, RaftRole, Replica
 from cube.raft import PySyncObjLog, RaftSettings
-from cube.services.log_follower import LogFollower
-from cube.services.state_feed import StateFeed
 from tests.fakes.log import FakeLog, FakeLogCluster
 from tests.fakes.remote import FakeRemote
 from tests.ports import free_port

@@ -7,7 +7,7 @@ from collections.abc import AsyncIterator
 
 import aiohttp
 
-from cube.adapters.http_peers import HttpPeers, decoded
+from cube.cluster.adapters.http_peers import HttpPeers, decoded
 from cube.model.addresses import split_address
 from cube.model.errors import Unavailable
 from cube.model.ids import NodeId

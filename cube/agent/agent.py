@@ -12,7 +12,6 @@ from collections.abc import Callable
 from contextlib import AsyncExitStack
 
 from cube.adapters import entropy
-from cube.adapters.http_peers import HttpPeers
 from cube.agent.base import Base
 from cube.agent.beating import standing
 from cube.agent.diagnosis import diagnose
@@ -35,6 +34,7 @@ from cube.agent.states import keep_state, make_state_keeper
 from cube.agent.twin import end_of_twins
 from cube.api.app import make_app
 from cube.api.call import Api, ApiSettings
+from cube.cluster.adapters.http_peers import HttpPeers
 from cube.config import Config
 from cube.model.ids import ClusterId
 from cube.model.trust import JoinToken

@@ -12,17 +12,17 @@ from cube.adapters.file_disk import FileDisk
 from cube.adapters.system_clock import SystemClock
 from cube.adapters.trust.envelope import open_envelope, seal_envelope
 from cube.agent.trust import NodeTrust
+from cube.cluster.cluster_clock import ClusterClock
+from cube.cluster.readiness import Readiness
+from cube.cluster.state_feed import StateFeed
 from cube.config import Config
 from cube.model.addresses import join_address
 from cube.model.cluster import ClusterState
 from cube.model.ids import NodeId
 from cube.ports.cluster import JoinRequest
-from cube.services.cluster_clock import ClusterClock
 from cube.services.cluster_view import ClusterView
 from cube.services.joining.keyring import Keyring
 from cube.services.joining.record import NodeRecord, Records
-from cube.services.readiness import Readiness
-from cube.services.state_feed import StateFeed
 from cube.services.stored_values import StoredValues
 
 

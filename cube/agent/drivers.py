@@ -8,6 +8,7 @@ from pathlib import Path
 
 from cube.adapters.linux_network.identity import TaskIdentities
 from cube.agent.confined import why_no_processes
+from cube.cluster.state_feed import StateFeed
 from cube.config import Config, Switch
 from cube.drivers.docker.engine.settings import DockerSettings, OwnRegistry
 from cube.drivers.process.driver import ProcessDriver
@@ -17,7 +18,6 @@ from cube.model.ids import ClusterId, NodeId
 from cube.ports.clock import Clock
 from cube.ports.driver import Driver
 from cube.services.shared_images import SharedImages
-from cube.services.state_feed import StateFeed
 
 TASKS_DIRECTORY = "tasks"  # below the data directory: the process driver's
 SWITCH = '[drivers.process] enabled = "on"'

@@ -9,6 +9,7 @@ from cube.adapters import host
 from cube.agent.base import Base
 from cube.agent.images import NodeImages
 from cube.agent.network import NodeNetworking
+from cube.cluster.state_repair import StateRepair
 from cube.config import Config
 from cube.model.cluster import NodeFacts
 from cube.model.launch import DriverInfo
@@ -17,7 +18,6 @@ from cube.model.node_gc import DiskRoom
 from cube.model.resources import Resources
 from cube.ports.cluster import MemberStats
 from cube.services.disk_pressure import DiskPressure
-from cube.services.state_repair import StateRepair
 
 
 class NodeHost:

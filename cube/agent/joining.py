@@ -15,6 +15,7 @@ from cube.agent.ending import Ended, copied
 from cube.agent.first_certificate import FirstCertificate
 from cube.agent.recovery import RAFT, replayed
 from cube.agent.trust import check_cluster
+from cube.cluster.proposer import Proposer
 from cube.config import Config
 from cube.model.addresses import join_address, split_address
 from cube.model.cluster import ClusterSettings, ClusterState
@@ -31,7 +32,6 @@ from cube.raft.offline import read_contents
 from cube.services.joining.bootstrap import forget_pending_trust, pending_trust
 from cube.services.joining.join import Joiner
 from cube.services.joining.record import NodeRecord
-from cube.services.proposer import Proposer
 
 _log = logging.getLogger(__name__)
 

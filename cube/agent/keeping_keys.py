@@ -6,12 +6,12 @@ import asyncio
 import functools
 from collections.abc import Callable, Sequence
 
-from cube.adapters.http_peers import HttpPeers
 from cube.adapters.trust.authority import expires_at_ms
 from cube.adapters.trust.envelope import open_envelope
 from cube.agent.base import Base
 from cube.agent.node import Node
 from cube.api.measures import Measures
+from cube.cluster.adapters.http_peers import HttpPeers
 from cube.model.cluster import Node as ClusterNode
 from cube.model.errors import BadPacket, Unavailable
 from cube.model.ids import NodeId

@@ -6,14 +6,14 @@ from collections.abc import Awaitable, Callable, Coroutine
 from typing import Any
 
 from cube.api.measures import Election, Measures
+from cube.cluster.audit_notes import AuditNotes
+from cube.cluster.proposer import Proposer
+from cube.cluster.state_feed import StateFeed
 from cube.model.commands import ReportTasks
 from cube.model.ids import NodeId
 from cube.ports.clock import Clock
 from cube.ports.log import LogStatus
-from cube.services.audit_notes import AuditNotes
 from cube.services.exec_audit import ExecAudit
-from cube.services.proposer import Proposer
-from cube.services.state_feed import StateFeed
 
 
 class Measuring:

@@ -19,6 +19,16 @@ from cube.agent.measuring import Measuring
 from cube.agent.node_gc import image_settings, make_node_gc
 from cube.agent.outside import Outside
 from cube.api.handlers.raft_snapshot import encoded
+from cube.asyncutil.loop_supervisor import LoopSupervisor
+from cube.cluster.backups import BackupLoop
+from cube.cluster.gossip_loop import GossipLoop
+from cube.cluster.heartbeats import Heartbeats, Leases
+from cube.cluster.log_follower import LogFollower
+from cube.cluster.member_addresses import known_http_addresses
+from cube.cluster.member_list import MemberList, encode_meta
+from cube.cluster.proposer import Proposer
+from cube.cluster.readiness import Readiness
+from cube.cluster.silent_voters import without_quorum
 from cube.config import Config
 from cube.gossip.swim import Swim
 from cube.model.cluster import ClusterState, NodeFacts
@@ -30,24 +40,14 @@ from cube.model.lifecycle import GossipStatus
 from cube.ports.cluster import JoinRequest, MemberStats, MemberView
 from cube.ports.log import RaftRole
 from cube.scheduler.liveness import Liveness
-from cube.services.backups import BackupLoop
 from cube.services.driver_facts import DriverFacts
-from cube.services.gossip_loop import GossipLoop
-from cube.services.heartbeats import Heartbeats, Leases
 from cube.services.joining.join import find_others
 from cube.services.joining.record import NodeRecord
 from cube.services.joining.registration import Registration
 from cube.services.leader_loop import LeaderLoop
 from cube.services.lease_keeper import LeaseKeeper
 from cube.services.local_tasks import DriverTasks
-from cube.services.log_follower import LogFollower
-from cube.services.loop_supervisor import LoopSupervisor
-from cube.services.member_addresses import known_http_addresses
-from cube.services.member_list import MemberList, encode_meta
 from cube.services.orphans import Orphans
-from cube.services.proposer import Proposer
-from cube.services.readiness import Readiness
-from cube.services.silent_voters import without_quorum
 from cube.services.voter_loop import VoterLoop
 from cube.services.worker_loop import WorkerLoop
 from cube.worker.machine import Worker

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Mapping
 
+from cube.cluster.state_feed import StateFeed
 from cube.config.settings import GcSection
 from cube.model.cluster import ClusterState
 from cube.model.ids import NodeId
@@ -16,7 +17,6 @@ from cube.services.driver_facts import DriverFacts
 from cube.services.image_gc import ImageGc
 from cube.services.node_gc import GarbageCollector
 from cube.services.output_gc import OutputGc
-from cube.services.state_feed import StateFeed
 from cube.worker.images import ImageSettings
 
 

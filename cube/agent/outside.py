@@ -7,6 +7,9 @@ from collections.abc import Awaitable, Callable, Mapping
 from dataclasses import dataclass
 from typing import Protocol
 
+from cube.cluster.cluster_clock import ClusterClock
+from cube.cluster.leader_clock import LeaderClock
+from cube.cluster.state_feed import StateFeed
 from cube.gossip.dice import Dice
 from cube.gossip.seal import Seal
 from cube.model.cluster import NodeFacts
@@ -22,10 +25,7 @@ from cube.ports.host_ports import HostPorts
 from cube.ports.log import Log
 from cube.ports.prober import Prober
 from cube.ports.remote import RemoteNodes
-from cube.services.cluster_clock import ClusterClock
 from cube.services.launch_networks import LaunchNetworks
-from cube.services.leader_clock import LeaderClock
-from cube.services.state_feed import StateFeed
 from cube.services.stored_values import StoredValues
 
 

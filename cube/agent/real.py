@@ -11,17 +11,19 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from cube.adapters import entropy
-from cube.adapters.backup_files import BackupFiles
 from cube.adapters.prober import SocketProber
 from cube.adapters.trust.gossip_seal import AesSeal
 from cube.adapters.trust.tickets import Ed25519Tickets
-from cube.adapters.udp import UdpDatagrams
 from cube.agent.base import Base
 from cube.agent.ending import end_with_log
 from cube.agent.host import NodeHost
 from cube.agent.network import NodeNetworking
 from cube.agent.outside import Outside
 from cube.api.auth import Access
+from cube.cluster.adapters.backup_files import BackupFiles
+from cube.cluster.adapters.udp import UdpDatagrams
+from cube.cluster.leader_clock import LeaderClock
+from cube.cluster.member_addresses import MemberAddresses
 from cube.drivers.process.lease import FILE as LEASE_FILE
 from cube.drivers.process.lease import read_lease, write_lease
 from cube.model.addresses import join_address
@@ -31,8 +33,6 @@ from cube.ports.remote import RemoteNodes
 from cube.raft.log import PySyncObjLog
 from cube.raft.settings import RaftSettings
 from cube.services.joining.record import NodeRecord
-from cube.services.leader_clock import LeaderClock
-from cube.services.member_addresses import MemberAddresses
 
 
 def make_access(base: Base) -> Access:

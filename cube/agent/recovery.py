@@ -16,6 +16,7 @@ import msgspec
 from cube.adapters import entropy
 from cube.adapters.file_disk import FileDisk
 from cube.adapters.system_clock import SystemClock
+from cube.cluster.state_feed import StateFeed
 from cube.model.addresses import join_address, split_address
 from cube.model.cluster import ClusterState, Node
 from cube.model.codec import decode_command, encode_command
@@ -39,7 +40,6 @@ from cube.raft.offline import (
     read_contents,
 )
 from cube.services.joining.record import RECORD, read_record, write_record
-from cube.services.state_feed import StateFeed
 
 RAFT = "raft"  # in the data directory
 ACTOR = "recovery"  # in the cluster's history

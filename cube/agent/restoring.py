@@ -11,19 +11,19 @@ from typing import BinaryIO
 import msgspec
 
 from cube.adapters import entropy
-from cube.adapters.backup_files import (
-    list_backups,
-    open_backup,
-    open_regular,
-    read_head,
-    read_state,
-)
 from cube.adapters.file_disk import FileDisk, sync_path, write_atomically
 from cube.adapters.system_clock import SystemClock
 from cube.adapters.trust.authority import X509Certificates
 from cube.adapters.trust.envelope import open_envelope
 from cube.agent.drivers import TASKS_DIRECTORY
 from cube.agent.recovery import RAFT, free_path, make_order, now_text
+from cube.cluster.adapters.backup_files import (
+    list_backups,
+    open_backup,
+    open_regular,
+    read_head,
+    read_state,
+)
 from cube.model.cluster import ClusterState
 from cube.model.commands import Body, CreateToken
 from cube.model.errors import BadPacket, TooOld

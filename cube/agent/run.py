@@ -27,6 +27,8 @@ from cube.agent.logs import complain, configure_logging
 from cube.agent.recovery import RAFT
 from cube.agent.reloading import adopted, changes
 from cube.agent.whereabouts import SystemHost, find_place, read_home
+from cube.asyncutil.switch_interval import use_short_switch_interval
+from cube.cluster.planned_restart import announce_restart
 from cube.config import Config, load
 from cube.config.settings import HTTP_PORT
 from cube.model.addresses import is_loopback, join_address
@@ -37,8 +39,6 @@ from cube.model.rootless import WITHOUT_ROOT
 from cube.model.trust import format_join_token
 from cube.services.cluster_view import ClusterView
 from cube.services.joining.record import RECORD
-from cube.services.planned_restart import announce_restart
-from cube.services.switch_interval import use_short_switch_interval
 
 JOIN_TOKEN_VARIABLES = ("CUBE_JOIN_TOKEN", "CUBE_AUTH_JOIN_TOKEN")
 

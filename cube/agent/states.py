@@ -9,14 +9,14 @@ from cube.adapters.file_disk import write_atomically
 from cube.agent.base import Base
 from cube.agent.node import Node
 from cube.api.handlers.raft_snapshot import encoded
+from cube.cluster.state_digests import StateDigests
+from cube.cluster.state_repair import StateRepair, Surroundings
 from cube.model.cluster import ClusterState
 from cube.model.errors import Unavailable
 from cube.model.savedstate import encode_head
 from cube.ports.remote import RemoteNodes
 from cube.raft.log import PySyncObjLog
-from cube.scheduler.replicas import KEPT_FILE
-from cube.services.state_digests import StateDigests
-from cube.services.state_repair import StateRepair, Surroundings
+from cube.statemachine.divergence import KEPT_FILE
 
 
 def make_state_keeper(base: Base) -> StateRepair:

@@ -26,6 +26,8 @@ from cube.adapters.trust.tls import CERTIFICATE, NodeTls
 from cube.agent.ending import EXIT_FOREIGN_DATA, Ended
 from cube.api.lookup import NodesAt
 from cube.api.node_connector import NodeConnector
+from cube.cluster.cluster_clock import ClusterClock
+from cube.cluster.state_feed import StateFeed
 from cube.config import Config
 from cube.model.errors import BadPacket, Unavailable
 from cube.model.ids import ClusterId, NodeId
@@ -37,7 +39,6 @@ from cube.model.trust import (
     key_id,
 )
 from cube.services.admission import Admission, Consensus
-from cube.services.cluster_clock import ClusterClock
 from cube.services.joining.certificates import (
     CA,
     KEY,
@@ -47,7 +48,6 @@ from cube.services.joining.certificates import (
 )
 from cube.services.joining.keyring import Keyring
 from cube.services.joining.token_desk import KeyringTokenIssuer
-from cube.services.state_feed import StateFeed
 from cube.statemachine.rotation import objection
 
 MEANWHILE_CERTIFICATE, MEANWHILE_KEY = "meanwhile.crt", "meanwhile.key"

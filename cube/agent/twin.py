@@ -5,9 +5,9 @@ from __future__ import annotations
 from pathlib import Path
 
 from cube.agent.ending import EXIT_REMOVED, copied
+from cube.cluster.state_feed import StateFeed
 from cube.model.cluster import NodeFacts
 from cube.services.joining.registration import Registration
-from cube.services.state_feed import StateFeed
 
 
 async def end_of_twins(

@@ -11,6 +11,7 @@ from collections.abc import Collection, Mapping, Sequence
 import msgspec
 
 from cube.api.slots import JobSummary
+from cube.cluster.core.voter_selection import LAG_ENTRIES_MAX
 from cube.jobfile.render import render as render_spec
 from cube.model.cluster import ClusterState, Job, JobVersion, Node
 from cube.model.cronrun import RUNS_ACTIVE_MAX, RUNS_KEPT, Run
@@ -35,7 +36,6 @@ from cube.model.wording import reworded
 from cube.ports.cluster import MemberStats, MemberView
 from cube.ports.log import LogStatus, Progress, RaftRole
 from cube.scheduler import cron
-from cube.scheduler.voters import LAG_ENTRIES_MAX
 
 RUNS_SHOWN_MAX = 2 * RUNS_KEPT + RUNS_ACTIVE_MAX  # all that the state has of one job
 

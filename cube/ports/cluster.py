@@ -32,7 +32,7 @@ from cube.ports.log import LogPosition, LogStatus, Progress
 from cube.ports.node_gc import NodeGc
 from cube.ports.session import Session
 from cube.ports.trust import EnrolGrant, EnrolRefusal, EnrolRequest
-from cube.scheduler.replicas import Judged, StateDigest
+from cube.statemachine.divergence import Judged, StateDigest
 
 
 class MemberStats(msgspec.Struct, frozen=True, kw_only=True):

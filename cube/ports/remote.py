@@ -8,7 +8,7 @@ from cube.model.errors import Unavailable
 from cube.model.ids import NodeId
 from cube.ports.cluster import BootstrapView, JoinGrant, JoinRequest, LogRequest
 from cube.ports.log import Progress
-from cube.scheduler.replicas import Judged, StateDigest
+from cube.statemachine.divergence import Judged, StateDigest
 
 
 class RemoteNodes(Protocol):

@@ -1,6 +1,6 @@
 """Taking the log from any other member, as learners do: no leader sends them entries.
 
-cube.services.log_follower asks a voter over HTTP and hands the answers to take(). They contain
+cube.cluster.log_follower asks a voter over HTTP and hands the answers to take(). They contain
 committed entries only. So a learner never takes back an entry, except its own uncommitted ones from the
 time when it was a voter. It acknowledges nothing, and no quorum counts it.
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Sequence
 
+from cube.asyncutil.single_flight import SingleFlight
 from cube.model.errors import Unavailable
 from cube.model.ids import NodeId
 from cube.model.lifecycle import NodeStatus
@@ -12,7 +13,6 @@ from cube.model.repository import Blob
 from cube.ports.blob_parts import BlobPeers, BlobStore, Holding, HoldRequest
 from cube.ports.blobs import Secured
 from cube.services.blob_members import BlobMembers
-from cube.services.single_flight import SingleFlight
 from cube.worker.blobs import COPIES, ranked, responding
 
 SENT_AT_ONCE = 4  # blobs; one fills most networks, and small ones wait for answers

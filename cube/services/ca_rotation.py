@@ -14,6 +14,7 @@ from typing import Protocol
 
 import msgspec
 
+from cube.cluster.state_feed import StateFeed
 from cube.model.cluster import ClusterState, Node
 from cube.model.commands import (
     Body,
@@ -32,7 +33,6 @@ from cube.ports.cluster import Proposed
 from cube.services.joining.certificates import CA_KEY_PURPOSE
 from cube.services.joining.keyring import Keyring, OpenEnvelope
 from cube.services.joining.token_desk import KeyringTokenIssuer
-from cube.services.state_feed import StateFeed
 from cube.services.stored_values import StoredValues
 from cube.statemachine.rotation import behind, sealed_otherwise
 

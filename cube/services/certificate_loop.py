@@ -13,6 +13,9 @@ from typing import NamedTuple, Protocol
 
 import msgspec
 
+from cube.asyncutil.timeouts import within
+from cube.cluster.proposer import Propose
+from cube.cluster.state_feed import States
 from cube.model.certificates import ACCOUNT, ORDER, CertificateSettings, SiteCertificate
 from cube.model.commands import AdvanceCertificate, Body, ForgetCertificates, OwnSecret
 from cube.model.errors import OutcomeUnknown, Unavailable
@@ -29,9 +32,6 @@ from cube.ports.certificates import (
     Revocation,
 )
 from cube.ports.clock import Clock
-from cube.services.proposer import Propose
-from cube.services.state_feed import States
-from cube.services.within import within
 
 TICK_S = 0.5  # whether this node still leads
 TOGETHER_S = 1.0  # between two decisions: jobs may change all the time

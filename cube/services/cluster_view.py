@@ -7,6 +7,14 @@ import contextlib
 from collections.abc import Iterator, Mapping, Sequence
 from typing import Protocol
 
+from cube.cluster.backups import failed_backups
+from cube.cluster.core.clocks import wrong_clocks
+from cube.cluster.core.voter_selection import ONE_VOTER
+from cube.cluster.leader_clock import LeaderClock
+from cube.cluster.proposer import Proposer
+from cube.cluster.readiness import Readiness
+from cube.cluster.silent_voters import without_quorum
+from cube.cluster.state_feed import StateFeed
 from cube.model.audit import AuditNote
 from cube.model.cluster import ClusterState, Node
 from cube.model.commands import Body
@@ -24,22 +32,14 @@ from cube.network.proxy_job import explain_sites
 from cube.ports.cluster import AppliedEvents, LocalTasks, MemberView, Proposed, failing
 from cube.ports.log import Log, LogStatus, Progress, RaftRole
 from cube.ports.node_gc import NodeGc
-from cube.scheduler.clocks import wrong_clocks
 from cube.scheduler.liveness import brake_of
-from cube.scheduler.replicas import replica_warnings
-from cube.scheduler.voters import ONE_VOTER
 from cube.scheduler.why import explain
 from cube.scheduler.why_nodes import explain_silent, restarts, silent_drivers
-from cube.services.backups import failed_backups
 from cube.services.dry_run import Foreseeable, dry_run
-from cube.services.leader_clock import LeaderClock
 from cube.services.leader_loop import LeaderLoop
-from cube.services.proposer import Proposer
-from cube.services.readiness import Readiness
-from cube.services.silent_voters import without_quorum
-from cube.services.state_feed import StateFeed
 from cube.services.suggestions import why
 from cube.services.voter_loop import VoterLoop
+from cube.statemachine.divergence import replica_warnings
 from cube.statemachine.rotation import behind
 from cube.worker.blobs import room_warning
 

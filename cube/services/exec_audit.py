@@ -10,14 +10,14 @@ from collections.abc import Callable
 
 import msgspec
 
+from cube.asyncutil.timeouts import within
+from cube.cluster.proposer import ProposeWithId, propose_surely
 from cube.model.commands import NoteExec
 from cube.model.ids import CommandId, TaskId
 from cube.model.outcome import Rejected
 from cube.model.sessions import CALLER_CHARS_MAX, ExecCaller, ExecOrder, one_line, program_of
 from cube.model.task import Task
 from cube.ports.clock import Clock
-from cube.services.proposer import ProposeWithId, propose_surely
-from cube.services.within import within
 
 WINDOW_MS = 60_000
 NOTES_OF_TASK_MAX = 6  # in a window, one by one; the rest is counted, and told as a number

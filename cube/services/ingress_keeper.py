@@ -6,15 +6,15 @@ import asyncio
 import logging
 from collections.abc import Callable
 
+from cube.asyncutil.timeouts import within
+from cube.cluster.proposer import Propose
+from cube.cluster.state_feed import States
 from cube.model.errors import OutcomeUnknown, Unavailable
 from cube.model.ids import JobId
 from cube.model.outcome import Rejected
 from cube.network.proxy_job import ACTOR, next_step
 from cube.network.sites import owners
 from cube.ports.clock import Clock
-from cube.services.proposer import Propose
-from cube.services.state_feed import States
-from cube.services.within import within
 
 LOOK_S = 1.0
 RETRY_S = 5.0  # after a refusal: another job may have the ports

@@ -6,6 +6,7 @@ from collections.abc import Callable
 
 import msgspec
 
+from cube.cluster.state_feed import States
 from cube.model.addresses import join_address
 from cube.model.cluster import in_mesh
 from cube.model.errors import DriverFailed
@@ -17,7 +18,6 @@ from cube.model.spec import DriverName
 from cube.network.service_address import address_of, client_of, variables
 from cube.services.network_loop import NetworkLoop
 from cube.services.site_loop import SiteLoop
-from cube.services.state_feed import States
 
 
 class LaunchNetworks:

@@ -6,6 +6,12 @@ import asyncio
 import logging
 from collections.abc import Awaitable, Callable, Mapping
 
+from cube.asyncutil.switch_interval import long_switch_interval
+from cube.asyncutil.timeouts import within
+from cube.cluster.cluster_clock import ClusterClock
+from cube.cluster.leader_clock import DOUBT_MS, LeaderClock
+from cube.cluster.proposer import Propose
+from cube.cluster.state_feed import ChangeTracker, StateFeed
 from cube.model.cluster import TIME_OFF_MS, ClusterState
 from cube.model.commands import ApplyPlan, Body, CorrectTime, Noop, RaiseLevel, SetNodeStatus
 from cube.model.errors import OutcomeUnknown, Unavailable
@@ -19,13 +25,7 @@ from cube.scheduler.cron import decided_again
 from cube.scheduler.liveness import Liveness
 from cube.scheduler.plan import Scheduler
 from cube.scheduler.plan_draft import Plan
-from cube.services.cluster_clock import ClusterClock
-from cube.services.leader_clock import DOUBT_MS, LeaderClock
 from cube.services.level_watch import LevelWatch
-from cube.services.proposer import Propose
-from cube.services.state_feed import ChangeTracker, StateFeed
-from cube.services.switch_interval import long_switch_interval
-from cube.services.within import within
 from cube.statemachine.timekeeping import has_deadlines
 
 TICK_MS = 250  # node liveness is looked at this often; plans also follow every change of state

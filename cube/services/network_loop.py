@@ -9,6 +9,8 @@ from typing import Protocol
 
 import msgspec
 
+from cube.asyncutil.timeouts import within
+from cube.cluster.state_feed import States
 from cube.model.cluster import ClusterState
 from cube.model.errors import DriverFailed, Unavailable
 from cube.model.ids import NodeId
@@ -16,8 +18,6 @@ from cube.model.spec import Protocol as PortProtocol
 from cube.network.plan import Planner
 from cube.network.values import NodeNetwork
 from cube.ports.network import Network
-from cube.services.state_feed import States
-from cube.services.within import within
 
 TOGETHER_S = 0.05  # after one change, the next ones wait so long and are one transaction
 LOOK_S = 0.25  # how often gossip is asked whom it suspects

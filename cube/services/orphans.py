@@ -5,11 +5,11 @@ from __future__ import annotations
 import logging
 from collections.abc import Mapping
 
+from cube.asyncutil.timeouts import within
+from cube.cluster.state_feed import States
 from cube.model.errors import DriverFailed
 from cube.model.ids import NodeId
 from cube.ports.reaper import Reaper
-from cube.services.state_feed import States
-from cube.services.within import within
 
 LOOK_S = 60.0  # for what came, or could not be ended, since: an engine was away, a host came back
 

@@ -6,16 +6,16 @@ from collections.abc import Callable
 
 import msgspec
 
+from cube.cluster.state_digests import StateDigests
 from cube.model.errors import BadPacket, Unavailable
 from cube.model.ids import NodeId
 from cube.ports.cluster import BootstrapView, JoinGrant, JoinRequest, LogRequest
 from cube.ports.log import LEARNERS_MAX, Log, Progress, RaftRole
 from cube.ports.remote import NodeRemoved, Redirected
 from cube.ports.trust import EnrolGrant, EnrolRefusal, EnrolRequest, bootstrap_purpose
-from cube.scheduler.replicas import Judged, StateDigest
 from cube.services.cluster_view import ClusterView
 from cube.services.joining.certificates import EnrolDesk
-from cube.services.state_digests import StateDigests
+from cube.statemachine.divergence import Judged, StateDigest
 
 
 class PeerDesk:

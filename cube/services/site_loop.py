@@ -9,6 +9,9 @@ from collections.abc import Callable
 
 import msgspec
 
+from cube.asyncutil.timeouts import within
+from cube.cluster.proposer import Propose
+from cube.cluster.state_feed import States
 from cube.model.cluster import ClusterState
 from cube.model.commands import RestartTask
 from cube.model.errors import BadPacket, DriverFailed, OutcomeUnknown, Unavailable
@@ -21,10 +24,7 @@ from cube.network.certificates import secret_of
 from cube.network.sites import Certificate, SitePlanner, challenges_of, document
 from cube.ports.clock import Clock
 from cube.ports.sites import SiteCertificates, SiteProxy
-from cube.services.proposer import Propose
-from cube.services.state_feed import States
 from cube.services.stored_values import StoredValues
-from cube.services.within import within
 
 TOGETHER_S = 0.05  # changes within this time are one document
 DAY_MS = 86_400_000

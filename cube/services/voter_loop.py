@@ -1,4 +1,4 @@
-"""Who votes: the loop around cube.scheduler.voters. Runs on every node, acts on the leader."""
+"""Who votes: the loop around cube.cluster.core.voter_selection. Runs on every node, acts on the leader."""
 
 from __future__ import annotations
 
@@ -9,15 +9,9 @@ from typing import TypeVar
 
 import msgspec
 
-from cube.model.cluster import ClusterState
-from cube.model.errors import OutcomeUnknown, Unavailable
-from cube.model.ids import NodeId
-from cube.model.lifecycle import NodeStatus
-from cube.ports.clock import Clock
-from cube.ports.log import Log, LogStatus, Progress
-from cube.ports.remote import Redirected, RemoteNodes
-from cube.scheduler.clocks import is_off
-from cube.scheduler.voters import (
+from cube.asyncutil.timeouts import within
+from cube.cluster.core.clocks import is_off
+from cube.cluster.core.voter_selection import (
     AddVoter,
     Decision,
     Member,
@@ -30,8 +24,14 @@ from cube.scheduler.voters import (
     may_remove,
     may_transfer,
 )
-from cube.services.state_feed import StateFeed
-from cube.services.within import within
+from cube.cluster.state_feed import StateFeed
+from cube.model.cluster import ClusterState
+from cube.model.errors import OutcomeUnknown, Unavailable
+from cube.model.ids import NodeId
+from cube.model.lifecycle import NodeStatus
+from cube.ports.clock import Clock
+from cube.ports.log import Log, LogStatus, Progress
+from cube.ports.remote import Redirected, RemoteNodes
 
 TICK_S = 0.25  # voters and learners are looked at this often, and when the leader changes
 STEP_MS = 5_000  # one change, with its commit; a change waits for the one before it

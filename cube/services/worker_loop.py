@@ -10,6 +10,7 @@ from collections.abc import Awaitable, Callable, Coroutine, Mapping
 
 import msgspec
 
+from cube.cluster.state_feed import States
 from cube.model.cluster import ClusterState
 from cube.model.commands import ReportTasks
 from cube.model.derived import are_same
@@ -25,7 +26,6 @@ from cube.ports.prober import Prober
 from cube.services.checks import named, run_check
 from cube.services.launch_networks import LaunchNetworks
 from cube.services.port_tests import PortTests
-from cube.services.state_feed import States
 from cube.services.stored_values import StoredValues
 from cube.worker import inputs as i
 from cube.worker import instructions as do

@@ -23,16 +23,16 @@ from bench_raft import MemberTls
 from cube.adapters import entropy
 from cube.adapters.system_clock import SystemClock
 from cube.agent.garbage import keep_collections_short
+from cube.asyncutil.switch_interval import use_short_switch_interval
+from cube.cluster.leader_clock import LeaderClock
+from cube.cluster.proposer import Proposer
+from cube.cluster.state_feed import StateFeed
 from cube.model import commands as c
 from cube.model.errors import OutcomeUnknown, Unavailable
 from cube.model.events import TaskEvent
 from cube.model.ids import NodeId, TaskId
 from cube.model.lifecycle import TaskState
 from cube.raft import PySyncObjLog, RaftSettings
-from cube.services.leader_clock import LeaderClock
-from cube.services.proposer import Proposer
-from cube.services.state_feed import StateFeed
-from cube.services.switch_interval import use_short_switch_interval
 
 REPORT_DELAY_S = 0.02  # as workers': what a node has to say in that time is one report
 REPORTERS = 500  # reports in flight at once

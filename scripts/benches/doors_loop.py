@@ -14,6 +14,7 @@ import time
 from typing import Any
 
 from cube.agent.garbage import keep_collections_short
+from cube.asyncutil.switch_interval import use_short_switch_interval
 from cube.model import commands as c
 from cube.model.cluster import ClusterState
 from cube.model.dryrun import DryRun
@@ -21,7 +22,6 @@ from cube.model.explain import Explanation
 from cube.model.resources import Resources
 from cube.services.dry_run import Foreseeable, dry_run
 from cube.services.suggestions import why
-from cube.services.switch_interval import use_short_switch_interval
 from tests.builders import GIB, World, facts, group, job
 from tests.fakes.cluster import FakeCluster
 from tests.fakes.scheduler_cluster import Cluster

@@ -23,17 +23,17 @@ import immutables
 import msgspec
 from aiohttp import web
 
-from cube.adapters.http_peers import HttpPeers
 from cube.adapters.system_clock import SystemClock
 from cube.api.app import make_app
 from cube.api.call import Api
+from cube.cluster.adapters.http_peers import HttpPeers
+from cube.cluster.heartbeats import Heartbeats, Leases
+from cube.cluster.log_follower import LogFollower
+from cube.cluster.state_feed import StateFeed
 from cube.model.cluster import Node
 from cube.model.ids import NodeId
 from cube.ports.cluster import LogRequest
 from cube.raft import PySyncObjLog, RaftSettings
-from cube.services.heartbeats import Heartbeats, Leases
-from cube.services.log_follower import LogFollower
-from cube.services.state_feed import StateFeed
 from tests.builders import World, facts
 from tests.fakes.clock import FakeClock
 from tests.fakes.cluster import FakeCluster, FakePeers

@@ -44,6 +44,9 @@ from cube.adapters import entropy
 from cube.agent.garbage import keep_collections_short
 from cube.api.app import make_app
 from cube.api.call import Api
+from cube.asyncutil.switch_interval import use_short_switch_interval
+from cube.cluster.readiness import Readiness
+from cube.cluster.state_feed import AppliedEntry, StateFeed
 from cube.model import commands as c
 from cube.model.cluster import ClusterState
 from cube.model.deployment import DeploymentStatus
@@ -59,9 +62,6 @@ from cube.scheduler.plan_draft import Plan
 from cube.services import leader_loop as loops
 from cube.services.cluster_view import ClusterView
 from cube.services.leader_loop import LeaderLoop
-from cube.services.readiness import Readiness
-from cube.services.state_feed import AppliedEntry, StateFeed
-from cube.services.switch_interval import use_short_switch_interval
 from cube.services.voter_loop import VoterLoop
 from tests.builders import GIB, World, facts, group, job
 from tests.fakes.cluster import FakePeers

@@ -27,6 +27,9 @@ import msgspec
 from bench_raft import summary
 
 from cube.agent.garbage import keep_collections_short
+from cube.asyncutil.switch_interval import use_short_switch_interval
+from cube.cluster.state_digests import pause
+from cube.cluster.state_feed import StateFeed
 from cube.model.cluster import ClusterState
 from cube.model.ids import TaskId
 from cube.model.task import Task
@@ -34,9 +37,6 @@ from cube.ports.log import RaftRole
 from cube.raft import PySyncObjLog, RaftSettings
 from cube.raft.node import RaftNode
 from cube.raft.storage import journal
-from cube.services.state_digests import pause
-from cube.services.state_feed import StateFeed
-from cube.services.switch_interval import use_short_switch_interval
 from cube.statemachine import snapshot
 from cube.statemachine.content import content_digest
 from tests.builders import Machine, job

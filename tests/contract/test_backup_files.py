@@ -10,9 +10,9 @@ from pathlib import Path
 import msgspec
 import pytest
 
-from cube.adapters import backup_files
-from cube.adapters.backup_files import BackupFiles
 from cube.api.handlers.raft_snapshot import encoded
+from cube.cluster.adapters import backup_files
+from cube.cluster.adapters.backup_files import BackupFiles
 from cube.model.errors import Unavailable
 from cube.model.savedstate import SavedHeader, encode_head, signed
 from tests.builders import START_MS, World, job_spec

@@ -9,8 +9,8 @@ from collections.abc import AsyncIterator, Callable
 
 import pytest
 
-from cube.adapters import udp
-from cube.adapters.udp import UdpDatagrams
+from cube.cluster.adapters import udp
+from cube.cluster.adapters.udp import UdpDatagrams
 from cube.model.errors import BadPacket, Unavailable
 from cube.ports.datagrams import DATAGRAM_BYTES_MAX, EXCHANGE_BYTES_MAX, Datagrams
 from tests.fakes.memory_net import MemoryNet

@@ -16,14 +16,14 @@ import pytest
 
 from cube.adapters.system_clock import SystemClock
 from cube.adapters.trust.gossip_seal import AesSeal
-from cube.adapters.udp import UdpDatagrams
+from cube.cluster.adapters.udp import UdpDatagrams
+from cube.cluster.gossip_loop import GossipLoop
 from cube.gossip.effects import MemberChanged
 from cube.gossip.member import MemberState
 from cube.gossip.packets import Ping, encode
 from cube.gossip.settings import GossipSettings
 from cube.gossip.swim import Swim
 from cube.model.ids import ClusterId, NodeId
-from cube.services.gossip_loop import GossipLoop
 from tests.fakes.disk import FakeDisk
 from tests.ports import free_port
 from tests.waiting import until

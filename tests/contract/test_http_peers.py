@@ -11,15 +11,15 @@ import msgspec
 import pytest
 from aiohttp import web
 
-from cube.adapters import http_peers
-from cube.adapters.http_peers import ANSWER_BYTES_MAX, HttpPeers
+from cube.cluster.adapters import http_peers
+from cube.cluster.adapters.http_peers import ANSWER_BYTES_MAX, HttpPeers
 from cube.model.addresses import join_address
 from cube.model.errors import OutcomeUnknown, Unavailable
 from cube.model.ids import NodeId
 from cube.ports.cluster import BootstrapView, JoinGrant, JoinRequest, LogRequest
 from cube.ports.log import FEED_BYTES_MAX, LogPosition
 from cube.ports.remote import Redirected
-from cube.scheduler.replicas import Judged, StateDigest
+from cube.statemachine.divergence import Judged, StateDigest
 
 Handler = Callable[[web.Request], Awaitable[web.StreamResponse]]
 

@@ -4,11 +4,11 @@ from __future__ import annotations
 
 from pathlib import Path
 
+from cube.cluster.state_feed import AppliedEntry, StateFeed
 from cube.model import commands as c
 from cube.model.codec import encode_command
 from cube.model.ids import ClusterId, CommandId, NodeId
 from cube.raft import PySyncObjLog, RaftSettings
-from cube.services.state_feed import AppliedEntry, StateFeed
 from cube.statemachine.snapshot import digest
 from tests.builders import facts
 from tests.raft_support import PROPOSE_MS, RealCluster

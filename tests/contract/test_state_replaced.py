@@ -12,8 +12,8 @@ from cube.agent.agent import Agent
 from cube.model import commands as c
 from cube.model.savedstate import read_whole
 from cube.raft.storage.snapshots import read_snapshot
-from cube.scheduler.replicas import KEPT_FILE
 from cube.statemachine import snapshot
+from cube.statemachine.divergence import KEPT_FILE
 from tests.contract.test_agent_addresses import READY_S, running
 from tests.waiting import until
 

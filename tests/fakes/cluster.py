@@ -37,8 +37,8 @@ from cube.ports.cluster import (
 from cube.ports.log import LogStatus, Progress, RaftRole, Voter
 from cube.ports.session import Session
 from cube.ports.trust import EnrolGrant, EnrolRefusal, EnrolRequest, RefusalCode
-from cube.scheduler.replicas import Judged, StateDigest
 from cube.services.dry_run import Foreseeable, dry_run
+from cube.statemachine.divergence import Judged, StateDigest
 from tests.builders import START_MS, Machine
 from tests.fakes.sessions import FakeSession
 

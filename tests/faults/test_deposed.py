@@ -9,13 +9,13 @@ import pytest
 
 from cube.adapters.entropy import new_id
 from cube.adapters.system_clock import SystemClock
+from cube.cluster.proposer import Proposer
+from cube.cluster.state_feed import StateFeed
 from cube.model.commands import InitCluster, RegisterNode, SetNodeStatus
 from cube.model.ids import ClusterId, NodeId
 from cube.model.lifecycle import NodeStatus
 from cube.model.outcome import Done, Rejected, RejectReason
 from cube.ports.log import Log
-from cube.services.proposer import Proposer
-from cube.services.state_feed import StateFeed
 from tests.builders import facts
 from tests.contract.test_raft_faults import Cut, node_of
 from tests.raft_support import RealCluster

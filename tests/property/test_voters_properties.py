@@ -8,7 +8,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from cube.scheduler.voters import (
+from cube.cluster.core.voter_selection import (
     LIVE_MS,
     AddVoter,
     Decision,

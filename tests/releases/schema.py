@@ -7,6 +7,7 @@ import msgspec
 import msgspec.inspect as inspect
 
 from cube.api.handlers import internal
+from cube.cluster.member_list import Meta, _Stats
 from cube.gossip.packets import Packet
 from cube.model.commands import Command
 from cube.model.sessions import ExecOrder, FromCommand, ToCommand
@@ -16,7 +17,6 @@ from cube.ports import blob_parts, cluster
 from cube.ports.log import Progress
 from cube.ports.trust import EnrolGrant, EnrolRefusal, EnrolRequest
 from cube.raft.feeding import Answer
-from cube.services.member_list import Meta, _Stats
 from cube.statemachine.snapshot import Snapshot
 
 IN_LOG = (Command, Snapshot, Task)

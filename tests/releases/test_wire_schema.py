@@ -7,6 +7,7 @@ import pytest
 
 from cube.adapters.linux_network.network import Made
 from cube.adapters.trust.gossip_seal import Heard
+from cube.cluster.state_repair import Record
 from cube.drivers.process.records import Claim, Exit, Run, Verdict
 from cube.model.audit import AuditNote
 from cube.model.codec import decode, encode_command
@@ -20,7 +21,6 @@ from cube.raft.directory import MemberFile
 from cube.raft.offline import Order
 from cube.raft.storage.snapshots import SnapshotHeader
 from cube.services.joining.record import NodeRecord
-from cube.services.state_repair import Record
 from cube.worker.images import ImageRecord
 from tests.releases.schema import IN_LOG, Schema, Struct, changes, describe
 from tests.releases.supported import RELEASES, Release

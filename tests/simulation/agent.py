@@ -13,6 +13,13 @@ from cube.agent.measuring import Measuring
 from cube.agent.node import Node
 from cube.agent.outside import Outside
 from cube.agent.removal import until_removed
+from cube.cluster.cluster_clock import ClusterClock
+from cube.cluster.leader_clock import LeaderClock
+from cube.cluster.planned_restart import announce_restart
+from cube.cluster.readiness import Readiness
+from cube.cluster.state_digests import StateDigests
+from cube.cluster.state_feed import StateFeed
+from cube.cluster.state_repair import StateRepair, Surroundings
 from cube.config import Config
 from cube.model.cluster import NodeFacts
 from cube.model.commands import InitCluster
@@ -24,19 +31,12 @@ from cube.model.node_gc import DiskRoom
 from cube.ports.cluster import JoinRequest, MemberStats
 from cube.ports.driver import Driver
 from cube.ports.log import LogStatus
-from cube.services.cluster_clock import ClusterClock
 from cube.services.cluster_view import ClusterView
 from cube.services.joining.join import Joiner
 from cube.services.joining.keyring import Keyring
 from cube.services.joining.record import NodeRecord, Records
 from cube.services.launch_networks import LaunchNetworks
-from cube.services.leader_clock import LeaderClock
 from cube.services.peers import PeerDesk
-from cube.services.planned_restart import announce_restart
-from cube.services.readiness import Readiness
-from cube.services.state_digests import StateDigests
-from cube.services.state_feed import StateFeed
-from cube.services.state_repair import StateRepair, Surroundings
 from cube.services.stored_values import StoredValues
 from tests.builders import facts
 from tests.simulation.api import Served

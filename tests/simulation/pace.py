@@ -9,20 +9,16 @@ from collections.abc import Collection, Iterable, Iterator
 from msgspec.structs import force_setattr
 
 from cube.agent.node import Node
-from cube.gossip.settings import GossipSettings
-from cube.services import (
+from cube.cluster import (
     audit_notes,
-    exec_audit,
     heartbeats,
-    leader_loop,
     log_follower,
     member_list,
-    orphans,
     state_digests,
     state_repair,
-    usage_history,
-    voter_loop,
 )
+from cube.gossip.settings import GossipSettings
+from cube.services import exec_audit, leader_loop, orphans, usage_history, voter_loop
 from cube.services.driver_facts import DriverFacts
 from cube.services.joining import registration
 from cube.worker.settings import WorkerSettings

@@ -6,7 +6,8 @@ from collections.abc import Awaitable, Callable
 from typing import Protocol, TypeVar
 
 import cube
-from cube.adapters.http_peers import (
+from cube.api.handlers.raft_snapshot import encoded
+from cube.cluster.adapters.http_peers import (
     HEARTBEAT_TIMEOUT_S,
     JOIN_TIMEOUT_S,
     LOG_LATE_S,
@@ -14,17 +15,16 @@ from cube.adapters.http_peers import (
     STATE_SILENCE_S,
     VOTE_TIMEOUT_S,
 )
-from cube.api.handlers.raft_snapshot import encoded
+from cube.cluster.cluster_clock import ClusterClock
+from cube.cluster.state_digests import StateDigests
 from cube.model.errors import OutcomeUnknown, Unavailable
 from cube.model.ids import NodeId
 from cube.model.savedstate import encode_head
 from cube.ports.cluster import BootstrapView, JoinGrant, JoinRequest, LogRequest
 from cube.ports.log import Progress, RaftRole
 from cube.ports.remote import Redirected
-from cube.services.cluster_clock import ClusterClock
 from cube.services.cluster_view import ClusterView
 from cube.services.peers import PeerDesk
-from cube.services.state_digests import StateDigests
 from tests.simulation.network import Network, host_of
 
 T = TypeVar("T")

@@ -12,14 +12,15 @@ import msgspec
 import pytest
 
 from cube.api.handlers import nodes as node_handlers
+from cube.cluster import log_follower, proposer
+from cube.cluster.core.clocks import Clocks
 from cube.model.codec import decode_command, encode_command
 from cube.model.commands import ApplyPlan, Command
 from cube.model.ids import CommandId
 from cube.ports.log import RaftRole
 from cube.scheduler import liveness, rollout, singleton
 from cube.scheduler.agenda import Agenda
-from cube.scheduler.clocks import Clocks
-from cube.services import log_follower, proposer, worker_loop
+from cube.services import worker_loop
 from cube.statemachine import nodes, plans, runs
 from cube.worker import answers, endings
 

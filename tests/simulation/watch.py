@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable
 
+from cube.cluster.state_feed import StateFeed
 from cube.model.cluster import ClusterState, Job
 from cube.model.commands import ApplyPlan, Body, CorrectTime, Entry, ReportTasks, SetNodeStatus
 from cube.model.ids import JobId, NodeId, TaskId
@@ -14,7 +15,6 @@ from cube.model.reasons import StopReason, stop_reason_of
 from cube.model.spec import JobType
 from cube.model.task import Task
 from cube.scheduler.rollout import settled_at_ms
-from cube.services.state_feed import StateFeed
 from cube.statemachine.apply import Step
 from tests.builders import START_MS
 from tests.invariants import violations

@@ -10,10 +10,10 @@ import pytest
 from cube.agent import ending
 from cube.agent.run import run
 from cube.agent.trust import check_cluster
+from cube.cluster.state_feed import StateFeed
 from cube.model.errors import TooOld
 from cube.model.ids import ClusterId
 from cube.raft.log import EXIT_CODE_BUG
-from cube.services.state_feed import StateFeed
 
 
 def test_a_command_of_a_later_release_says_so() -> None:

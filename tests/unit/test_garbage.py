@@ -30,7 +30,7 @@ class Clock:
 
 @pytest.fixture(scope="module", autouse=True)
 def _own_garbage_only() -> None:
-    """What other tests left frozen (as an agent's is: cube.services.state_feed) is collected, or one of
+    """What other tests left frozen (as an agent's is: cube.cluster.state_feed) is collected, or one of
     these would be blamed for it. The rest, all tests that the process has in its memory, would take long
     each time."""
     with warnings.catch_warnings():

@@ -9,7 +9,9 @@ from collections.abc import AsyncIterator
 import pytest
 
 from cube.adapters.system_clock import SystemClock
-from cube.adapters.udp import UdpDatagrams
+from cube.cluster import gossip_loop
+from cube.cluster.adapters.udp import UdpDatagrams
+from cube.cluster.gossip_loop import GossipLoop
 from cube.gossip.effects import MemberChanged
 from cube.gossip.member import MemberState
 from cube.gossip.packets import Ack, Gossip, Ping, decode, encode
@@ -18,8 +20,6 @@ from cube.gossip.swim import Swim
 from cube.model.errors import Unavailable
 from cube.model.ids import ClusterId, NodeId
 from cube.ports.datagrams import Datagrams
-from cube.services import gossip_loop
-from cube.services.gossip_loop import GossipLoop
 from tests.fakes.memory_net import MemoryNet
 from tests.fakes.plain_seal import PlainSeal
 from tests.waiting import until

@@ -7,9 +7,9 @@ import ssl
 import aiohttp
 import msgspec
 
-from cube.adapters.http_peers import read_body
 from cube.adapters.trust.envelope import open_envelope
 from cube.adapters.trust.tls import ca_only_context, unverified_context
+from cube.cluster.adapters.http_peers import read_body
 from cube.model.addresses import split_address
 from cube.model.errors import BadPacket, Unavailable
 from cube.model.trust import shared_envelope_key

@@ -18,7 +18,7 @@ from cube.ports.cluster import JoinRequest, LogRequest
 from cube.ports.log import LogPosition, RaftRole
 from cube.ports.remote import NodeRemoved, Redirected
 from cube.ports.trust import EnrolRefusal, EnrolRequest
-from cube.scheduler.replicas import Judged, StateDigest
+from cube.statemachine.divergence import Judged, StateDigest
 
 _NONCE = re.compile(r"[0-9a-f]{32}")
 

@@ -121,7 +121,7 @@ def _sync_directory(path: Path) -> None:
 @click.option("--keys", metavar="KEYS", help="keys.json of a node, to check the signature with.")
 def inspect(settings: Settings, file: str, keys: str | None) -> None:
     """Show what a snapshot contains, and check that it is complete. Works without an agent."""
-    from cube.adapters.backup_files import open_regular, read_head, read_state
+    from cube.cluster.adapters.backup_files import open_regular, read_head, read_state
 
     if Path(file).is_dir():
         raise CommandError(USAGE, f"{file} is a directory; name a file in it")

@@ -9,12 +9,12 @@ from collections.abc import Awaitable, Callable, Iterable, Sequence
 
 import msgspec
 
+from cube.cluster.state_feed import States
 from cube.model.commands import Body, RemoveGossipKey, UseGossipKey
 from cube.model.errors import BadPacket, OutcomeUnknown, Unavailable
 from cube.model.trust import KEY_BYTES, GossipKey, NodeKeys, TrustState, key_id
 from cube.ports.cluster import MemberView
 from cube.ports.disk import Disk
-from cube.services.state_feed import States
 
 KEYS = "keys.json"  # file in the data directory, 0600
 ROTATION_LOOK_S = 2.0  # between looks at a rotation: statistics are as old

@@ -6,13 +6,13 @@ import asyncio
 import logging
 from collections.abc import Callable
 
+from cube.asyncutil.timeouts import within
+from cube.cluster.proposer import Propose
 from cube.model.cluster import NodeFacts
 from cube.model.commands import Body, RegisterNode
 from cube.model.errors import OutcomeUnknown, Unavailable
 from cube.model.outcome import NodeRegistered, Rejected
 from cube.ports.cluster import Proposed
-from cube.services.proposer import Propose
-from cube.services.within import within
 
 RETRY_S = 0.5  # first pause when the cluster could not be told; doubles up to
 RETRY_MAX_S = 5.0

@@ -6,14 +6,14 @@ from typing import Any
 
 import pytest
 
-from cube.adapters.http_peers import HttpPeers
+from cube.cluster.adapters.http_peers import HttpPeers
 from cube.model.errors import Unavailable
 from cube.model.ids import NodeId
 from cube.model.lifecycle import TaskState
 from cube.ports.cluster import LogRequest
 from cube.ports.log import LogPosition
 from cube.ports.remote import Redirected
-from cube.scheduler.replicas import StateDigest
+from cube.statemachine.divergence import StateDigest
 from tests.builders import job_spec
 from tests.fakes.served import read, served
 

@@ -6,7 +6,7 @@ from typing import Any
 
 import pytest
 
-from cube.adapters.http_peers import HttpPeers
+from cube.cluster.adapters.http_peers import HttpPeers
 from cube.model import commands as c
 from cube.model.errors import Unavailable
 from cube.model.ids import NodeId

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import pytest
 
+from cube.cluster.core.clocks import BEATS_KEPT, SILENT_MS_MAX, Clocks, wrong_clocks
 from cube.model.ids import NodeId
-from cube.scheduler.clocks import BEATS_KEPT, SILENT_MS_MAX, Clocks, wrong_clocks
 
 HOUR_MS = 3_600_000
 

@@ -10,7 +10,13 @@ from hypothesis import given
 from cube.model.cluster import Node
 from cube.model.ids import NodeId
 from cube.model.launch import STATE_FACT
-from cube.scheduler.replicas import SPLIT_AFTER_MS, StateDigest, Verdict, judge, replica_warnings
+from cube.statemachine.divergence import (
+    SPLIT_AFTER_MS,
+    StateDigest,
+    Verdict,
+    judge,
+    replica_warnings,
+)
 from tests.builders import facts
 
 

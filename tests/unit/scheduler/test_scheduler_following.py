@@ -6,7 +6,7 @@ from collections import Counter
 
 import pytest
 
-from cube.scheduler.following import (
+from cube.cluster.core.following import (
     PACE_MS,
     PENALTY_MS_MAX,
     PENALTY_MS_MIN,

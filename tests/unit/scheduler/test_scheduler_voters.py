@@ -5,7 +5,7 @@ from __future__ import annotations
 import msgspec
 import pytest
 
-from cube.scheduler.voters import (
+from cube.cluster.core.voter_selection import (
     LAG_ENTRIES_MAX,
     LEARNER_LAG_MAX,
     LIVE_MS,

@@ -9,12 +9,8 @@ from collections.abc import AsyncIterator
 import pytest
 from msgspec.structs import replace
 
-from cube.model.audit import AuditNote
-from cube.model.errors import OutcomeUnknown, Unavailable
-from cube.model.events import AuditEvent
-from cube.model.ids import NodeId
-from cube.services import audit_notes
-from cube.services.audit_notes import (
+from cube.cluster import audit_notes
+from cube.cluster.audit_notes import (
     ACTORS_MAX,
     NOTES_MAX,
     OF_ACTOR_MAX,
@@ -23,6 +19,10 @@ from cube.services.audit_notes import (
     WINDOW_MS,
     AuditNotes,
 )  # fmt: skip
+from cube.model.audit import AuditNote
+from cube.model.errors import OutcomeUnknown, Unavailable
+from cube.model.events import AuditEvent
+from cube.model.ids import NodeId
 from tests.builders import World
 from tests.fakes.clock import FakeClock
 from tests.fakes.cluster import FakeCluster

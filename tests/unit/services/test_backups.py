@@ -8,6 +8,7 @@ from collections.abc import Sequence
 import msgspec
 
 from cube.api.handlers.raft_snapshot import encoded
+from cube.cluster.backups import AHEAD_MS, BackupLoop, failed_backups
 from cube.model.cluster import ClusterState
 from cube.model.errors import Unavailable
 from cube.model.ids import NodeId
@@ -15,7 +16,6 @@ from cube.model.savedstate import SavedHeader
 from cube.ports.backups import Backup, Encode
 from cube.ports.cluster import MemberStats, MemberView
 from cube.ports.log import RaftRole
-from cube.services.backups import AHEAD_MS, BackupLoop, failed_backups
 from cube.services.cluster_view import ahead_of_leader
 from tests.builders import START_MS, World, job_spec
 from tests.fakes.cluster import FakeCluster

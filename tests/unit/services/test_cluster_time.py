@@ -8,6 +8,10 @@ from typing import Any
 
 import pytest
 
+from cube.cluster.cluster_clock import ClusterClock
+from cube.cluster.leader_clock import LeaderClock
+from cube.cluster.proposer import Proposer
+from cube.cluster.state_feed import StateFeed
 from cube.model import commands as c
 from cube.model.deployment import DeploymentStatus
 from cube.model.ids import JobId, NodeId
@@ -15,11 +19,7 @@ from cube.model.lifecycle import GossipStatus
 from cube.model.spec import CronSpec, JobType, Overlap
 from cube.ports.cluster import Proposed
 from cube.scheduler.liveness import Liveness
-from cube.services.cluster_clock import ClusterClock
-from cube.services.leader_clock import LeaderClock
 from cube.services.leader_loop import LeaderLoop
-from cube.services.proposer import Proposer
-from cube.services.state_feed import StateFeed
 from tests.builders import facts, group, job
 from tests.fakes.log import FakeLog, FakeLogCluster
 from tests.virtual_time import VirtualClock, run_virtual

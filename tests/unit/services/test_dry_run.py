@@ -8,6 +8,8 @@ from types import SimpleNamespace
 
 import pytest
 
+from cube.cluster.readiness import Readiness
+from cube.cluster.state_feed import StateFeed
 from cube.model import commands as c
 from cube.model import levels
 from cube.model.cluster import ClusterState
@@ -30,8 +32,6 @@ from cube.model.spec import (
 )
 from cube.services import cluster_view, simulation
 from cube.services.dry_run import dry_run
-from cube.services.readiness import Readiness
-from cube.services.state_feed import StateFeed
 from tests.builders import facts, group, job
 from tests.fakes.scheduler_cluster import Cluster, one, web
 

@@ -5,8 +5,8 @@ from __future__ import annotations
 import hypothesis.strategies as st
 from hypothesis import given
 
+from cube.cluster.leader_clock import DOUBT_MS, LeaderClock
 from cube.model.cluster import TIME_OFF_MS
-from cube.services.leader_clock import DOUBT_MS, LeaderClock
 from tests.builders import START_MS
 from tests.fakes.clock import FakeClock
 

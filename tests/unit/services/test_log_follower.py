@@ -9,6 +9,8 @@ from typing import Any
 import msgspec
 import pytest
 
+from cube.cluster.core.following import rank
+from cube.cluster.log_follower import HOLD_MS, LEADERLESS_MS, LogFollower
 from cube.model import commands as c
 from cube.model.errors import Unavailable
 from cube.model.ids import ClusterId, NodeId
@@ -16,8 +18,6 @@ from cube.model.lifecycle import GossipStatus
 from cube.ports.cluster import LogRequest
 from cube.ports.log import RaftRole
 from cube.ports.remote import Redirected
-from cube.scheduler.following import rank
-from cube.services.log_follower import HOLD_MS, LEADERLESS_MS, LogFollower
 from tests.builders import facts
 from tests.fakes.log import FakeAnswer, FakeLog, FakeLogCluster
 from tests.fakes.log_node import LogNode

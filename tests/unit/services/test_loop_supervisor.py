@@ -6,7 +6,7 @@ import logging
 
 import pytest
 
-from cube.services.loop_supervisor import CALM_S, RESTART_MAX_S, LoopSupervisor
+from cube.asyncutil.loop_supervisor import CALM_S, RESTART_MAX_S, LoopSupervisor
 from tests.virtual_time import run_virtual
 
 

@@ -2,13 +2,13 @@
 
 from __future__ import annotations
 
+from cube.cluster.member_addresses import MemberAddresses
+from cube.cluster.member_list import encode_meta
+from cube.cluster.state_feed import StateFeed
 from cube.gossip.effects import MemberChanged
 from cube.gossip.member import Member
 from cube.model import commands as c
 from cube.model.ids import NodeId
-from cube.services.member_addresses import MemberAddresses
-from cube.services.member_list import encode_meta
-from cube.services.state_feed import StateFeed
 from tests.builders import commit, facts
 
 

@@ -10,6 +10,10 @@ import pytest
 
 from cube.adapters.trust.authority import X509Certificates
 from cube.adapters.trust.envelope import open_envelope
+from cube.cluster.leader_clock import LeaderClock
+from cube.cluster.readiness import Readiness
+from cube.cluster.state_digests import StateDigests
+from cube.cluster.state_feed import StateFeed
 from cube.model import commands as c
 from cube.model.cluster import ClusterState
 from cube.model.errors import Unavailable
@@ -22,13 +26,9 @@ from cube.scheduler.liveness import Liveness
 from cube.services.cluster_view import ClusterView
 from cube.services.joining.certificates import EnrolDesk
 from cube.services.joining.keyring import Keyring
-from cube.services.leader_clock import LeaderClock
 from cube.services.leader_loop import LeaderLoop
 from cube.services.local_tasks import DriverTasks
 from cube.services.peers import PeerDesk
-from cube.services.readiness import Readiness
-from cube.services.state_digests import StateDigests
-from cube.services.state_feed import StateFeed
 from cube.services.voter_loop import VoterLoop
 from tests.builders import facts
 from tests.fakes.cluster import FakeNodeGc

@@ -6,6 +6,7 @@ import asyncio
 
 import pytest
 
+from cube.cluster.planned_restart import ANNOUNCE_S, announce_restart
 from cube.model import commands as c
 from cube.model.errors import Unavailable
 from cube.model.ids import NodeId
@@ -16,7 +17,6 @@ from cube.model.restarts import AWAY_MS_MAX, AnnounceRestart
 from cube.model.spec import JobSpec
 from cube.scheduler.why import explain
 from cube.scheduler.why_nodes import restarts
-from cube.services.planned_restart import ANNOUNCE_S, announce_restart
 from tests.builders import TERM, World, facts, group, job, job_spec
 from tests.fakes.cluster import FakeCluster
 from tests.fakes.log_node import Leader

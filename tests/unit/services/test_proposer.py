@@ -8,15 +8,15 @@ from typing import Any
 
 import pytest
 
+from cube.cluster import proposer as proposer_module
+from cube.cluster.proposer import PROPOSALS_MAX, RETRY_PAUSE_MS, Proposer
+from cube.cluster.state_feed import AppliedEntry, StateFeed
 from cube.model import commands as c
 from cube.model.codec import decode_command, encode_command
 from cube.model.errors import OutcomeUnknown, Unavailable
 from cube.model.ids import CommandId, JobId
 from cube.model.outcome import Done, JobAccepted, Rejected, RejectReason
 from cube.ports.log import ENTRY_BYTES_MAX, Committed, LogStatus, LogStopped, RaftRole
-from cube.services import proposer as proposer_module
-from cube.services.proposer import PROPOSALS_MAX, RETRY_PAUSE_MS, Proposer
-from cube.services.state_feed import AppliedEntry, StateFeed
 from tests.builders import job
 from tests.fakes.log import FakeLog, FakeLogCluster
 from tests.virtual_time import VirtualClock, run_virtual

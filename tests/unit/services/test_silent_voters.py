@@ -4,11 +4,11 @@ from __future__ import annotations
 
 import pytest
 
+from cube.cluster.silent_voters import without_quorum
 from cube.model.cluster import ClusterState
 from cube.model.ids import NodeId
 from cube.ports.cluster import MemberView
 from cube.ports.log import LogStatus, RaftRole, Voter
-from cube.services.silent_voters import without_quorum
 
 
 def said(alive: list[str], leader: str | None = None, voters: str = "abc") -> str:

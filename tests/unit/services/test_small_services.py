@@ -11,6 +11,15 @@ import msgspec
 import pytest
 from hypothesis import given
 
+from cube.cluster.heartbeats import HEARTBEAT_S, Heartbeats, Leases
+from cube.cluster.member_list import (
+    NAME_CHARS_MAX,
+    Meta,
+    _decode_stats,
+    decode_meta,
+    encode_meta,
+    encode_stats,
+)
 from cube.gossip.member import META_BYTES_MAX, STATS_BYTES_MAX
 from cube.model import commands as c
 from cube.model.cluster import NodeFacts
@@ -24,17 +33,8 @@ from cube.ports.cluster import (
 )
 from cube.ports.remote import Redirected
 from cube.services.cluster_view import strangers
-from cube.services.heartbeats import HEARTBEAT_S, Heartbeats, Leases
 from cube.services.joining.registration import LOOK_S, RETRY_MAX_S, Registration
 from cube.services.lease_keeper import LeaseKeeper
-from cube.services.member_list import (
-    NAME_CHARS_MAX,
-    Meta,
-    _decode_stats,
-    decode_meta,
-    encode_meta,
-    encode_stats,
-)
 from tests.builders import facts
 from tests.fakes.remote import FakeRemote
 from tests.virtual_time import VirtualClock, run_virtual

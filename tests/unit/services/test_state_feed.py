@@ -8,14 +8,14 @@ from collections.abc import Callable
 
 import pytest
 
+from cube.cluster import state_feed
+from cube.cluster.state_feed import StateFeed
 from cube.model import commands as c
 from cube.model.cluster import ClusterState
 from cube.model.codec import encode_command
 from cube.model.errors import BadPacket
 from cube.model.ids import CommandId, JobId, NodeId
 from cube.model.outcome import JobAccepted, Rejected, RejectReason
-from cube.services import state_feed
-from cube.services.state_feed import StateFeed
 from tests.builders import commit, facts, job
 
 NEWEST = 1 << 40  # above the number of any event: all of an entry was seen

@@ -9,6 +9,10 @@ import msgspec
 import pytest
 
 from cube.api.handlers.raft_snapshot import encoded
+from cube.cluster import state_feed
+from cube.cluster.state_digests import StateDigests
+from cube.cluster.state_feed import StateFeed
+from cube.cluster.state_repair import REPLACE_EVERY_MS, RETRY_MS, StateRepair, Surroundings
 from cube.model import commands as c
 from cube.model.cluster import ClusterState
 from cube.model.errors import Unavailable
@@ -16,12 +20,8 @@ from cube.model.ids import ClusterId, NodeId
 from cube.model.launch import STATE_FACT
 from cube.model.savedstate import encode_head
 from cube.ports.log import Log, Voter
-from cube.scheduler.replicas import SPLIT_AFTER_MS, Judged
-from cube.services import state_feed
-from cube.services.state_digests import StateDigests
-from cube.services.state_feed import StateFeed
-from cube.services.state_repair import REPLACE_EVERY_MS, RETRY_MS, StateRepair, Surroundings
 from cube.statemachine import snapshot
+from cube.statemachine.divergence import SPLIT_AFTER_MS, Judged
 from cube.statemachine.snapshot import digest
 from tests.builders import commit, facts
 from tests.fakes.clock import FakeClock

@@ -8,7 +8,7 @@ from collections.abc import Iterator
 
 import pytest
 
-from cube.services.switch_interval import (
+from cube.asyncutil.switch_interval import (
     TURN_S,
     UNDISTURBED_S,
     long_switch_interval,

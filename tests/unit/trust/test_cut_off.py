@@ -17,12 +17,12 @@ from pathlib import Path
 import pytest
 from aiohttp import web
 
-from cube.adapters.http_peers import HttpPeers
 from cube.adapters.trust.http_join import HttpJoin
 from cube.adapters.trust.tls import NodeTls
 from cube.client.client import Client
 from cube.client.credentials import Credentials
 from cube.client.errors import NoAgent, StreamBroken
+from cube.cluster.adapters.http_peers import HttpPeers
 from cube.model.errors import Unavailable
 from cube.model.ids import NodeId
 from cube.ports.cluster import LogRequest

@@ -1,10 +1,10 @@
-"""The wall clock that most nodes agree on: what cube.scheduler.clocks found, on every node."""
+"""The wall clock that most nodes agree on: what cube.cluster.core.clocks found, on every node."""
 
 from __future__ import annotations
 
+from cube.cluster.core.clocks import Clocks
 from cube.model.ids import NodeId
 from cube.ports.clock import Clock
-from cube.scheduler.clocks import Clocks
 
 
 class ClusterClock:

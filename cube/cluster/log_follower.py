@@ -1,5 +1,5 @@
 """A node without a vote follows the log: asks a voter for what comes next, and hands the answer to its
-own log. The loop around cube.scheduler.following. Runs on every node; voters follow their leader."""
+own log. The loop around cube.cluster.core.following. Runs on every node; voters follow their leader."""
 
 from __future__ import annotations
 
@@ -7,6 +7,8 @@ import asyncio
 import logging
 from collections.abc import Callable, Mapping, Sequence
 
+from cube.cluster.core.following import Result, Source, Sources
+from cube.cluster.state_feed import StateFeed
 from cube.model.errors import BadPacket, Unavailable
 from cube.model.ids import NodeId
 from cube.model.lifecycle import GossipStatus
@@ -14,8 +16,6 @@ from cube.ports.clock import Clock
 from cube.ports.cluster import LogRequest
 from cube.ports.log import Log, LogPosition, RaftRole
 from cube.ports.remote import NodeRemoved, Redirected, RemoteNodes
-from cube.scheduler.following import Result, Source, Sources
-from cube.services.state_feed import StateFeed
 
 # A voter answers after this long without news, so that its silence is noticed.
 HOLD_MS = 1_000

@@ -16,7 +16,7 @@ from cube.ports.clock import ComparedClock
 from cube.ports.cluster import BootstrapView, JoinGrant, JoinRequest, LogRequest
 from cube.ports.log import FEED_BYTES_MAX, Progress
 from cube.ports.remote import ComparedState, NodeRemoved, Redirected
-from cube.scheduler.replicas import Judged
+from cube.statemachine.divergence import Judged
 from cube.tls import why_not_dated
 
 HEARTBEAT_TIMEOUT_S = 0.9  # below the heartbeat's second, so that beats never pile up

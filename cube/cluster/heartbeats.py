@@ -7,11 +7,11 @@ import logging
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass
 
+from cube.asyncutil.timeouts import within
 from cube.model.errors import Unavailable
 from cube.model.ids import NodeId
 from cube.ports.clock import Clock
 from cube.ports.remote import Redirected, RemoteNodes
-from cube.services.within import within
 
 HEARTBEAT_S = 1.0
 

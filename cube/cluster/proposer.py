@@ -7,6 +7,8 @@ import logging
 from collections.abc import Awaitable, Callable
 from typing import Protocol
 
+from cube.asyncutil.timeouts import within
+from cube.cluster.state_feed import AppliedEntry
 from cube.model.audit import AuditNote
 from cube.model.codec import encode_command
 from cube.model.commands import Body, Command
@@ -16,8 +18,6 @@ from cube.model.outcome import Rejected, RejectReason
 from cube.ports.clock import Clock
 from cube.ports.cluster import Proposed
 from cube.ports.log import ENTRY_BYTES_MAX, Log, LogStatus, LogStopped
-from cube.services.state_feed import AppliedEntry
-from cube.services.within import within
 
 PROPOSALS_MAX = 1_024  # in flight from this node: above it the log is stuck, and memory is not
 RETRY_PAUSE_MS = 50  # when no change of leadership tells us sooner

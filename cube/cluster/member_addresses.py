@@ -4,11 +4,11 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 
+from cube.cluster.member_list import decode_meta
+from cube.cluster.state_feed import StateFeed
 from cube.gossip.effects import MemberChanged
 from cube.model.cluster import Node
 from cube.ports.cluster import MemberView
-from cube.services.member_list import decode_meta
-from cube.services.state_feed import StateFeed
 
 
 def known_http_addresses(

@@ -13,6 +13,8 @@ from dataclasses import dataclass
 
 import msgspec
 
+from cube.cluster.state_digests import StateDigests
+from cube.cluster.state_feed import Replaced, StateFeed
 from cube.model.cluster import ClusterState
 from cube.model.errors import BadPacket, OutcomeUnknown, Unavailable
 from cube.model.launch import STATE_FACT
@@ -21,9 +23,7 @@ from cube.ports.clock import Clock
 from cube.ports.disk import Disk
 from cube.ports.log import Log
 from cube.ports.remote import Redirected, RemoteNodes
-from cube.scheduler.replicas import Judged, Verdict
-from cube.services.state_digests import StateDigests
-from cube.services.state_feed import Replaced, StateFeed
+from cube.statemachine.divergence import Judged, Verdict
 from cube.statemachine.snapshot import differences
 
 LOOK_S = 1.0  # heartbeats carry digests, once a second

@@ -8,12 +8,12 @@ from collections.abc import Callable
 
 import msgspec
 
+from cube.cluster.gossip_loop import GossipLoop
 from cube.gossip.member import META_BYTES_MAX, STATS_BYTES_MAX, Member
 from cube.model.errors import Unavailable
 from cube.model.ids import NodeId
 from cube.model.lifecycle import GossipStatus
 from cube.ports.cluster import MemberStats, MemberView
-from cube.services.gossip_loop import GossipLoop
 
 STATS_EVERY_S = 5.0  # seconds old is good enough for bars on a page
 

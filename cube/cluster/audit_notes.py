@@ -12,12 +12,12 @@ from collections.abc import Callable
 
 import msgspec
 
+from cube.asyncutil.timeouts import within
+from cube.cluster.proposer import ProposeWithId, propose_surely
 from cube.model.audit import AuditNote
 from cube.model.commands import Noop
 from cube.model.ids import CommandId, NodeId
 from cube.ports.clock import Clock
-from cube.services.proposer import ProposeWithId, propose_surely
-from cube.services.within import within
 from cube.statemachine.audit import REFUSED
 
 WINDOW_MS = 60_000

@@ -10,11 +10,11 @@ import asyncio
 import time
 from collections.abc import Collection
 
+from cube.cluster.state_feed import StateFeed
 from cube.model.ids import NodeId
 from cube.ports.clock import Clock
-from cube.scheduler.replicas import Judged, StateDigest, Verdict, judge
-from cube.services.state_feed import StateFeed
 from cube.statemachine.content import content_digest
+from cube.statemachine.divergence import Judged, StateDigest, Verdict, judge
 
 # Between two slices: the Raft thread and the event loop wait for the interpreter.
 PAUSE_S = 0.0005

@@ -13,6 +13,7 @@ from typing import NamedTuple, Protocol
 
 import msgspec
 
+from cube.asyncutil.timeouts import within
 from cube.model.cluster import ClusterState
 from cube.model.codec import decode_command
 from cube.model.commands import ApplyPlan, Body, Entry
@@ -21,10 +22,9 @@ from cube.model.events import Event
 from cube.model.levels import LEVEL, too_old
 from cube.model.outcome import Outcome, Rejected, RejectReason
 from cube.ports.cluster import AppliedEvents
-from cube.scheduler.replicas import DIGEST_EVERY
-from cube.services.within import within
 from cube.statemachine import snapshot
 from cube.statemachine.apply import Step, apply
+from cube.statemachine.divergence import DIGEST_EVERY
 
 # Remembered for watchers that resume: five full plans, or some minutes of a busy cluster; about 20 MB.
 # Counted in events: one entry may have ten thousand.

@@ -13,6 +13,7 @@ from typing import Literal
 
 import msgspec
 
+from cube.asyncutil.timeouts import within
 from cube.gossip.effects import Effect, Exchange, MemberChanged, Send
 from cube.gossip.member import Member, MemberState
 from cube.gossip.packets import PACKET_BYTES_MAX, Gossip, Packet, decode, encode
@@ -23,7 +24,6 @@ from cube.model.errors import BadPacket, Unavailable
 from cube.model.ids import NodeId
 from cube.ports.clock import Clock
 from cube.ports.datagrams import DATAGRAM_BYTES_MAX, Datagrams
-from cube.services.within import within
 
 assert PACKET_BYTES_MAX + SEAL_BYTES_MAX <= DATAGRAM_BYTES_MAX
 
