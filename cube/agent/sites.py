@@ -5,17 +5,17 @@ from __future__ import annotations
 from collections.abc import Callable
 
 from cube.adapters import entropy
-from cube.adapters.certificates.authority import AcmeAuthority
-from cube.adapters.certificates.looks import HttpNameLooks
-from cube.adapters.site_proxy import CaddyProxy
-from cube.adapters.trust.site_certificates import X509SiteCertificates
 from cube.agent.base import Base
 from cube.agent.node import Loops, Node
 from cube.model.stored import CERT
 from cube.ports.cluster import SealSecret
-from cube.services.certificate_loop import Means, keep_certificates
-from cube.services.ingress_keeper import keep_ingress
-from cube.services.site_loop import SiteLoop
+from cube.sites.adapters.acme.authority import AcmeAuthority
+from cube.sites.adapters.acme.preflight import HttpNameLooks
+from cube.sites.adapters.caddy import CaddyProxy
+from cube.sites.adapters.site_certificates import X509SiteCertificates
+from cube.sites.certificate_loop import Means, keep_certificates
+from cube.sites.proxy_job_loop import keep_ingress
+from cube.sites.site_loop import SiteLoop
 
 
 class NodeSites:

@@ -22,10 +22,10 @@ from cube.model.launch import TaskStats
 from cube.model.lifecycle import GossipStatus, NodeStatus
 from cube.model.resources import NOTHING
 from cube.model.spec import JobType
-from cube.network.certificates import secret_of
-from cube.network.certified_names import certified_names
 from cube.ports.cluster import MemberView
 from cube.ports.log import LogStatus, RaftRole
+from cube.sites.core.certificates import secret_of
+from cube.sites.core.certified_names import certified_names
 
 Samples = Mapping[str, Mapping[tuple[str, ...], float]]  # by name, then by the labels' values
 

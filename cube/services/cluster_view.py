@@ -26,9 +26,7 @@ from cube.model.ids import CommandId, NodeId
 from cube.model.levels import versions
 from cube.model.path_faults import path_warnings
 from cube.model.volumeclaims import lost_volume_warnings
-from cube.network.certificate_words import explain_certificates
 from cube.network.egress import without_egress
-from cube.network.proxy_job import explain_sites
 from cube.ports.cluster import AppliedEvents, LocalTasks, MemberView, Proposed, failing
 from cube.ports.log import Log, LogStatus, Progress, RaftRole
 from cube.ports.node_gc import NodeGc
@@ -39,6 +37,8 @@ from cube.services.dry_run import Foreseeable, dry_run
 from cube.services.leader_loop import LeaderLoop
 from cube.services.suggestions import why
 from cube.services.voter_loop import VoterLoop
+from cube.sites.core.certificate_status import explain_certificates
+from cube.sites.core.proxy_job import explain_sites
 from cube.statemachine.divergence import replica_warnings
 from cube.statemachine.rotation import behind
 from cube.worker.blobs import room_warning

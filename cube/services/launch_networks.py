@@ -17,7 +17,7 @@ from cube.model.servicename import NoAddress
 from cube.model.spec import DriverName
 from cube.network.service_address import address_of, client_of, variables
 from cube.services.network_loop import NetworkLoop
-from cube.services.site_loop import SiteLoop
+from cube.sites.site_loop import SiteLoop
 
 
 class LaunchNetworks:

@@ -1,4 +1,4 @@
-"""cube.ports.certificates.CertificateAuthority: the fake of the tests, and ACME with a real server."""
+"""cube.sites.core.acme_interface.CertificateAuthority: the fake of the tests, and ACME with a real server."""
 
 from __future__ import annotations
 
@@ -17,10 +17,10 @@ import pytest
 from cryptography import x509
 from cryptography.hazmat.primitives import serialization
 
-from cube.adapters.certificates.authority import MODULE, AcmeAuthority
-from cube.adapters.certificates.looks import HttpNameLooks
 from cube.model.errors import Unavailable
-from cube.ports.certificates import (
+from cube.sites.adapters.acme.authority import MODULE, AcmeAuthority
+from cube.sites.adapters.acme.preflight import HttpNameLooks
+from cube.sites.core.acme_interface import (
     CertificateAuthority,
     CertificateOrder,
     Issued,
@@ -213,7 +213,7 @@ def test_an_authority_says_in_words_how_long_it_wants_to_be_left_alone() -> None
     code = """
 import datetime
 from acme.messages import Error
-from cube.adapters.certificates.ordering import _judged
+from cube.sites.adapters.acme.ordering import _judged
 at = datetime.datetime.now(datetime.UTC) + datetime.timedelta(hours=5)
 detail = f"too many certificates (5) already issued, retry after {at:%Y-%m-%d %H:%M:%S} UTC: see"
 refused = _judged(Error.with_code("rateLimited", detail=detail))

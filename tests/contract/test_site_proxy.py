@@ -18,11 +18,11 @@ import pytest
 from aiohttp import web
 
 from cube.adapters.file_disk import FileDisk
-from cube.adapters.site_proxy import CaddyProxy
-from cube.adapters.trust.site_certificates import X509SiteCertificates
 from cube.model.errors import Unavailable
 from cube.model.ingress import DIRECTORY
-from cube.network.sites import Site, document
+from cube.sites.adapters.caddy import CaddyProxy
+from cube.sites.adapters.site_certificates import X509SiteCertificates
+from cube.sites.core.proxy_config import Site, document
 from tests.ports import free_ports
 
 SITE = Site("shop.org", "", "shop", "web", ("127.0.0.1:9",))

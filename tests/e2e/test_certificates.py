@@ -10,7 +10,7 @@ from pathlib import Path
 import psutil
 import pytest
 
-from cube.adapters.certificates.authority import MODULE
+from cube.sites.adapters.acme.authority import MODULE
 from tests.e2e.harness import TestCluster, wait_for
 from tests.pebble import Pebble, Site, is_there
 

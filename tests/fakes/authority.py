@@ -1,4 +1,4 @@
-"""An authority that certifies names, in memory: cube.ports.certificates.CertificateAuthority."""
+"""An authority that certifies names, in memory: cube.sites.core.acme_interface.CertificateAuthority."""
 
 from __future__ import annotations
 
@@ -7,7 +7,13 @@ from collections.abc import Callable
 import msgspec
 
 from cube.model.errors import Unavailable
-from cube.ports.certificates import CertificateOrder, Issued, OrderRefused, OrderStore, Revocation
+from cube.sites.core.acme_interface import (
+    CertificateOrder,
+    Issued,
+    OrderRefused,
+    OrderStore,
+    Revocation,
+)
 
 VALID_MS = 90 * 86_400_000
 

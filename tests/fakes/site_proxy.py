@@ -1,4 +1,4 @@
-"""A proxy that remembers what it serves: cube.ports.sites.SiteProxy."""
+"""A proxy that remembers what it serves: cube.sites.core.proxy_interface.SiteProxy."""
 
 from __future__ import annotations
 

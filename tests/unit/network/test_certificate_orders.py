@@ -21,9 +21,9 @@ from cube.model.certificates import (
 )
 from cube.model.cluster import ClusterState
 from cube.model.stored import Stored, StoredKind, StoredVersion
-from cube.network import certificates as machine
-from cube.network.certificate_words import explain_certificates, site_view
-from cube.network.certificates import (
+from cube.sites.core import certificates as machine
+from cube.sites.core.certificate_status import explain_certificates, site_view
+from cube.sites.core.certificates import (
     LOOK_MS_MAX,
     LOOK_MS_MIN,
     ORDERING_MS_MAX,
@@ -35,7 +35,7 @@ from cube.network.certificates import (
     RestUntil,
     decide,
 )
-from cube.network.certified_names import certified_names
+from cube.sites.core.certified_names import certified_names
 from tests.builders import START_MS as NOW
 from tests.builders import Machine, group, job
 

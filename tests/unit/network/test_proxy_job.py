@@ -11,7 +11,7 @@ from cube.model.ingress import INGRESS_JOB, IngressSettings, ingress_job
 from cube.model.network import Mesh, MeshKind
 from cube.model.outcome import Rejected
 from cube.model.spec import PortSpec, Protocol
-from cube.network.proxy_job import ACTOR, IDLE_MS, explain_sites, next_step, warnings
+from cube.sites.core.proxy_job import ACTOR, IDLE_MS, explain_sites, next_step, warnings
 from tests.builders import job
 from tests.fakes.mesh_cluster import MeshCluster, container, mesh_facts
 

@@ -14,12 +14,12 @@ from cube.model.errors import Unavailable
 from cube.model.outcome import Done, Rejected
 from cube.model.rotation import CaRotation, RotationPhase
 from cube.model.stored import StoredKind, StoredRef
-from cube.network.certificate_words import site_view
-from cube.network.certificates import OrderNext, RestUntil, decide
-from cube.ports.certificates import Reached
 from cube.ports.cluster import Proposed
-from cube.services import certificate_loop
-from cube.services.certificate_loop import Leading, Means, keep_certificates
+from cube.sites import certificate_loop
+from cube.sites.certificate_loop import Leading, Means, keep_certificates
+from cube.sites.core.acme_interface import Reached
+from cube.sites.core.certificate_status import site_view
+from cube.sites.core.certificates import OrderNext, RestUntil, decide
 from tests.builders import Machine, group, job
 from tests.fakes.authority import FakeAuthority
 from tests.fakes.clock import FakeClock

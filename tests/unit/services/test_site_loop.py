@@ -10,7 +10,6 @@ from unittest.mock import AsyncMock
 import msgspec
 import pytest
 
-from cube.adapters.trust.site_certificates import X509SiteCertificates
 from cube.model import commands as c
 from cube.model.errors import DriverFailed
 from cube.model.ids import ClusterId, JobId, NodeId, TaskId
@@ -18,8 +17,9 @@ from cube.model.ingress import INGRESS_JOB, ingress_job
 from cube.model.launch import Launch
 from cube.model.spec import MountSpec, MountType, PortSpec
 from cube.model.stored import StoredKind
-from cube.services import site_loop
-from cube.services.site_loop import SiteLoop
+from cube.sites import site_loop
+from cube.sites.adapters.site_certificates import X509SiteCertificates
+from cube.sites.site_loop import SiteLoop
 from tests.builders import job
 from tests.fakes.clock import FakeClock
 from tests.fakes.keys import stored_values

@@ -19,7 +19,7 @@ from cube.model.certificates import (
 )
 from cube.model.outcome import Done, Outcome, Rejected, RejectReason
 from cube.model.stored import StoredKind, StoredRef
-from cube.network.certificates import OrderNext, RestUntil, decide
+from cube.sites.core.certificates import OrderNext, RestUntil, decide
 from cube.statemachine.snapshot import dump, load
 from tests.builders import Machine, group, job
 from tests.invariants import violations

@@ -19,7 +19,7 @@ from cube.model.repository import Blob, PushedImage
 from cube.model.spec import MountSpec, MountType, PortSpec
 from cube.model.stored import StoredKind
 from cube.model.trust import TokenRole
-from cube.network.proxy_job import ACTOR, next_step
+from cube.sites.core.proxy_job import ACTOR, next_step
 from tests.builders import job
 from tests.fakes.mesh_cluster import MeshCluster, container
 

@@ -21,9 +21,9 @@ from cube.model.commands import AdvanceCertificate, Body, ForgetCertificates, Ow
 from cube.model.errors import OutcomeUnknown, Unavailable
 from cube.model.outcome import Rejected
 from cube.model.stored import CERT, StoredKind, StoredRef
-from cube.network import certificates as machine
-from cube.network.certified_names import certified_names
-from cube.ports.certificates import (
+from cube.ports.clock import Clock
+from cube.sites.core import certificates as machine
+from cube.sites.core.acme_interface import (
     CertificateAuthority,
     CertificateOrder,
     NameLooks,
@@ -31,7 +31,7 @@ from cube.ports.certificates import (
     Reached,
     Revocation,
 )
-from cube.ports.clock import Clock
+from cube.sites.core.certified_names import certified_names
 
 TICK_S = 0.5  # whether this node still leads
 TOGETHER_S = 1.0  # between two decisions: jobs may change all the time
@@ -277,7 +277,7 @@ class Leading:
 
 
 class _Desk:
-    """cube.ports.certificates.OrderStore."""
+    """cube.sites.core.acme_interface.OrderStore."""
 
     def __init__(self, leading: Leading, one: SiteCertificate, directory: str) -> None:
         self._leading = leading

@@ -1,4 +1,4 @@
-"""cube.ports.certificates.CertificateAuthority over ACME, in a process of its own.
+"""cube.sites.core.acme_interface.CertificateAuthority over ACME, in a process of its own.
 
 The library that speaks ACME takes 24 MB, for an order every two months: the agent never imports it.
 """
@@ -14,7 +14,9 @@ from collections.abc import AsyncIterator
 
 import msgspec
 
-from cube.adapters.certificates.talk import (
+from cube.model.errors import Unavailable
+from cube.model.units import format_duration
+from cube.sites.adapters.acme.protocol import (
     LINE_BYTES_MAX,
     Answer,
     Disturbed,
@@ -26,9 +28,7 @@ from cube.adapters.certificates.talk import (
     Revoked,
     Said,
 )
-from cube.model.errors import Unavailable
-from cube.model.units import format_duration
-from cube.ports.certificates import (
+from cube.sites.core.acme_interface import (
     ORDER_S,
     CertificateOrder,
     Issued,
@@ -37,7 +37,7 @@ from cube.ports.certificates import (
     Revocation,
 )
 
-MODULE = "cube.adapters.certificates.ordering"
+MODULE = "cube.sites.adapters.acme.ordering"
 
 _DECODER = msgspec.json.Decoder(Said)
 

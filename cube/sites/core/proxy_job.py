@@ -14,7 +14,7 @@ from cube.model.ingress import HTTP_PORT, HTTPS_PORT, INGRESS_GROUP, INGRESS_JOB
 from cube.model.lifecycle import NodeStatus
 from cube.model.proxy_trust import is_trusted
 from cube.model.spec import SPECS_BYTES_MAX, JobSpec, JobType, Protocol
-from cube.network.sites import owners
+from cube.sites.core.proxy_config import owners
 
 ACTOR = "leader"  # who has submitted a version that nobody has changed
 IDLE_MS = 60_000  # after the last site: a job that is deleted and submitted anew keeps its proxies

@@ -12,9 +12,9 @@ from cube.cluster.state_feed import States
 from cube.model.errors import OutcomeUnknown, Unavailable
 from cube.model.ids import JobId
 from cube.model.outcome import Rejected
-from cube.network.proxy_job import ACTOR, next_step
-from cube.network.sites import owners
 from cube.ports.clock import Clock
+from cube.sites.core.proxy_config import owners
+from cube.sites.core.proxy_job import ACTOR, next_step
 
 LOOK_S = 1.0
 RETRY_S = 5.0  # after a refusal: another job may have the ports

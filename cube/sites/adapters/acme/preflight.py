@@ -1,4 +1,4 @@
-"""cube.ports.certificates.NameLooks: the question that an authority asks, asked by this host first."""
+"""cube.sites.core.acme_interface.NameLooks: the question that an authority asks, asked by this host first."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ import socket
 import aiohttp
 from aiohttp.abc import AbstractResolver, ResolveResult
 
-from cube.ports.certificates import LOOK_S, Reached
+from cube.sites.core.acme_interface import LOOK_S, Reached
 
 PORT = 80  # where authorities ask, and no other
 PATH = "/.well-known/acme-challenge/"

@@ -21,7 +21,7 @@ from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 
 from cube.adapters.trust.authority import usage
 from cube.model.errors import BadPacket
-from cube.network.sites import Certificate
+from cube.sites.core.proxy_config import Certificate
 
 KEPT = 1_024  # certificates that are not made again at each look
 NAMED_MAX = 3  # names in a sentence
@@ -36,7 +36,7 @@ _KEY = re.compile(rb"-----BEGIN ([A-Z]+ )?PRIVATE KEY-----[^-]+-----END ([A-Z]+ 
 
 
 class X509SiteCertificates:
-    """cube.ports.sites.SiteCertificates."""
+    """cube.sites.core.proxy_interface.SiteCertificates."""
 
     def make(self, key: bytes, host: str, now_ms: int) -> Certificate:
         return _made(key, host, now_ms // PERIOD_MS)
@@ -100,7 +100,7 @@ def _begin(
 
 
 def read(pem: bytes, host: str) -> Certificate:
-    """See cube.ports.sites.SiteCertificates. What is said of a key never quotes it."""
+    """See cube.sites.core.proxy_interface.SiteCertificates. What is said of a key never quotes it."""
     chain, found = _CERTIFICATE.findall(pem), _KEY.search(pem)
     if not chain:
         raise BadPacket("it has no certificate: BEGIN CERTIFICATE")

@@ -1,4 +1,4 @@
-"""The process that orders one certificate over ACME: `python -m cube.adapters.certificates.ordering`.
+"""The process that orders one certificate over ACME: `python -m cube.sites.adapters.acme.ordering`.
 
 Started by authority.py, and by nobody else; talk.py has what they say. Source of the order of steps: RFC
 8555 §7.1. Each thing that another leader would need is handed over before the authority hears of it.
@@ -25,7 +25,7 @@ from josepy.jwa import ES256
 from josepy.jwk import JWKEC
 
 import cube
-from cube.adapters.certificates.talk import (
+from cube.sites.adapters.acme.protocol import (
     Answer,
     Disturbed,
     Done,
@@ -36,7 +36,7 @@ from cube.adapters.certificates.talk import (
     Revoked,
     Said,
 )
-from cube.ports.certificates import ORDER_S, CertificateOrder, Issued, Revocation
+from cube.sites.core.acme_interface import ORDER_S, CertificateOrder, Issued, Revocation
 
 REQUEST_S = 30
 NONCES_MAX = 4  # tried for each request, and each of them twice by the library

@@ -35,7 +35,7 @@ from cube.model.ingress import (
     SOCKET,
 )
 from cube.model.spec import MountSpec, MountType
-from cube.network.sites import ADMIN_HOST
+from cube.sites.core.proxy_config import ADMIN_HOST
 
 LOAD_TIMEOUT_S = 20.0  # of a document with thousands of certificates
 ANSWER_BYTES_MAX = 4_096
@@ -48,7 +48,7 @@ _log = logging.getLogger(__name__)
 
 
 class CaddyProxy:
-    """cube.ports.sites.SiteProxy."""
+    """cube.sites.core.proxy_interface.SiteProxy."""
 
     def __init__(self, data_dir: Path) -> None:
         self._root = data_dir.absolute() / "proxy"

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import msgspec
 
-from cube.ports.certificates import CertificateOrder, Issued, Revocation
+from cube.sites.core.acme_interface import CertificateOrder, Issued, Revocation
 
 LINE_BYTES_MAX = 1 << 20  # a chain has a few KiB
 

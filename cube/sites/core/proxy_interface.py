@@ -6,11 +6,11 @@ from collections.abc import Mapping
 from typing import Protocol
 
 from cube.model.spec import MountSpec
-from cube.network.sites import Certificate
+from cube.sites.core.proxy_config import Certificate
 
 
 class SiteProxy(Protocol):
-    """The proxy of this node, a task like others. Documents are cube.network.sites.document, encoded."""
+    """The proxy of this node, a task like others. Documents are cube.sites.core.proxy_config.document, encoded."""
 
     user: str  # the proxy's `uid:gid`, unless its job names a user
 

@@ -20,11 +20,11 @@ from cube.model.ingress import INGRESS_JOB
 from cube.model.launch import Launch
 from cube.model.proxy_trust import is_trusted
 from cube.model.stored import CERT, Stored
-from cube.network.certificates import secret_of
-from cube.network.sites import Certificate, SitePlanner, challenges_of, document
 from cube.ports.clock import Clock
-from cube.ports.sites import SiteCertificates, SiteProxy
 from cube.services.stored_values import StoredValues
+from cube.sites.core.certificates import secret_of
+from cube.sites.core.proxy_config import Certificate, SitePlanner, challenges_of, document
+from cube.sites.core.proxy_interface import SiteCertificates, SiteProxy
 
 TOGETHER_S = 0.05  # changes within this time are one document
 DAY_MS = 86_400_000

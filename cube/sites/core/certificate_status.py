@@ -10,8 +10,8 @@ from cube.model.explain import Explanation, ExplanationKind
 from cube.model.stored import CERT
 from cube.model.units import format_duration
 from cube.model.views.services import SiteView
-from cube.network.certificates import secret_of
-from cube.network.certified_names import names_of
+from cube.sites.core.certificates import secret_of
+from cube.sites.core.certified_names import names_of
 
 
 def site_view(state: ClusterState, name: str, now_ms: int) -> SiteView:
