@@ -27,12 +27,12 @@ from aiohttp import web
 ROOT = Path(__file__).resolve().parent.parent
 sys.path.insert(0, str(ROOT))
 
-from cube.adapters.trust import tls  # noqa: E402
-from cube.adapters.trust.authority import issue, make_ca, make_key, make_request  # noqa: E402
 from cube.model.errors import CubeError  # noqa: E402
 from cube.model.ids import ClusterId, NodeId  # noqa: E402
 from cube.model.trust import CertificateIdentity, NodeRole  # noqa: E402
 from cube.raft import PySyncObjLog, RaftSettings  # noqa: E402
+from cube.trust.adapters import tls  # noqa: E402
+from cube.trust.adapters.authority import issue, make_ca, make_key, make_request  # noqa: E402
 
 SIZE = 3
 OPERATION_BYTES = 200

@@ -13,7 +13,7 @@ from cube.model.trust import NodeKeys
 from cube.raft.commands import encode_members, stamped, unstamped
 from cube.raft.directory import MemberFile, write_member
 from cube.raft.storage.journal import FileJournal
-from cube.services.joining.record import NodeRecord
+from cube.trust.joining.record import NodeRecord
 from tests.builders import START_MS, facts, job_spec
 
 CLUSTER = ClusterId("11111111-2222-4333-8444-555555555555")

@@ -5,8 +5,8 @@ from __future__ import annotations
 import ssl
 from pathlib import Path
 
-from cube.adapters.trust.tls import NodeTls
 from cube.model.ids import ClusterId, NodeId
+from cube.trust.adapters.tls import NodeTls
 from tests.unit.trust.test_node_tls import Authority
 
 __all__ = ["Authority", "MemberTls", "Roster"]

@@ -40,8 +40,8 @@ from cube.model.ids import ClusterId
 from cube.model.trust import JoinToken
 from cube.ports.driver import Driver
 from cube.raft.log import PySyncObjLog
-from cube.services.joining.record import NodeRecord
 from cube.services.peers import PeerDesk
+from cube.trust.joining.record import NodeRecord
 
 _log = logging.getLogger(__name__)
 

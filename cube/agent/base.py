@@ -10,7 +10,6 @@ import cube
 from cube.adapters import entropy
 from cube.adapters.file_disk import FileDisk
 from cube.adapters.system_clock import SystemClock
-from cube.adapters.trust.envelope import open_envelope, seal_envelope
 from cube.agent.trust import NodeTrust
 from cube.cluster.cluster_clock import ClusterClock
 from cube.cluster.readiness import Readiness
@@ -21,9 +20,10 @@ from cube.model.cluster import ClusterState
 from cube.model.ids import NodeId
 from cube.ports.cluster import JoinRequest
 from cube.services.cluster_view import ClusterView
-from cube.services.joining.keyring import Keyring
-from cube.services.joining.record import NodeRecord, Records
-from cube.services.stored_values import StoredValues
+from cube.trust.adapters.envelope import open_envelope, seal_envelope
+from cube.trust.joining.keyring import Keyring
+from cube.trust.joining.record import NodeRecord, Records
+from cube.trust.stored_values import StoredValues
 
 
 class Base:

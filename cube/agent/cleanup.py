@@ -18,7 +18,7 @@ from cube.model.errors import DriverFailed
 from cube.model.ids import ClusterId
 from cube.model.launch import Observation, RunState
 from cube.ports.driver import Driver
-from cube.services.joining.record import read_record
+from cube.trust.joining.record import read_record
 
 
 async def end_tasks(config: Config, patience_ms: int = 0) -> int:

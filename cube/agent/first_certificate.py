@@ -8,9 +8,6 @@ from collections.abc import Callable, Sequence
 from functools import partial
 
 from cube.adapters import entropy
-from cube.adapters.trust.envelope import seal_envelope
-from cube.adapters.trust.http_join import HttpJoin
-from cube.adapters.trust.tls import CERTIFICATE
 from cube.agent.base import Base
 from cube.model.errors import BadConfig, ConfigError, Unavailable
 from cube.model.ids import ClusterId
@@ -23,8 +20,11 @@ from cube.model.trust import (
     shared_join_secret,
 )
 from cube.ports.cluster import BootstrapView
-from cube.services.joining.bootstrap import make_trust
-from cube.services.joining.certificates import Enrolment
+from cube.trust.adapters.envelope import seal_envelope
+from cube.trust.adapters.http_join import HttpJoin
+from cube.trust.adapters.tls import CERTIFICATE
+from cube.trust.joining.bootstrap import make_trust
+from cube.trust.joining.certificates import Enrolment
 
 RETRY_S = 1.0
 JOIN_TOKEN_BYTES_MAX = 1_024  # of its file: the token has 104 characters

@@ -29,9 +29,9 @@ from cube.ports.cluster import BootstrapView
 from cube.ports.remote import RemoteNodes
 from cube.raft.directory import MEMBER
 from cube.raft.offline import read_contents
-from cube.services.joining.bootstrap import forget_pending_trust, pending_trust
-from cube.services.joining.join import Joiner
-from cube.services.joining.record import NodeRecord
+from cube.trust.joining.bootstrap import forget_pending_trust, pending_trust
+from cube.trust.joining.join import Joiner
+from cube.trust.joining.record import NodeRecord
 
 _log = logging.getLogger(__name__)
 

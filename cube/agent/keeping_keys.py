@@ -6,8 +6,6 @@ import asyncio
 import functools
 from collections.abc import Callable, Sequence
 
-from cube.adapters.trust.authority import expires_at_ms
-from cube.adapters.trust.envelope import open_envelope
 from cube.agent.base import Base
 from cube.agent.node import Node
 from cube.api.measures import Measures
@@ -16,8 +14,10 @@ from cube.model.cluster import Node as ClusterNode
 from cube.model.errors import BadPacket, Unavailable
 from cube.model.ids import NodeId
 from cube.ports.log import RaftRole
-from cube.services.ca_rotation import CaRotations
-from cube.services.joining.keyring import follow_keys, rotate_keys
+from cube.trust.adapters.authority import expires_at_ms
+from cube.trust.adapters.envelope import open_envelope
+from cube.trust.ca_rotation import CaRotations
+from cube.trust.joining.keyring import follow_keys, rotate_keys
 
 CONNECTIONS_MAX = 16  # to nodes that are handed the new cluster key
 

@@ -41,15 +41,15 @@ from cube.ports.cluster import JoinRequest, MemberStats, MemberView
 from cube.ports.log import RaftRole
 from cube.scheduler.liveness import Liveness
 from cube.services.driver_facts import DriverFacts
-from cube.services.joining.join import find_others
-from cube.services.joining.record import NodeRecord
-from cube.services.joining.registration import Registration
 from cube.services.leader_loop import LeaderLoop
 from cube.services.lease_keeper import LeaseKeeper
 from cube.services.local_tasks import DriverTasks
 from cube.services.orphans import Orphans
 from cube.services.voter_loop import VoterLoop
 from cube.services.worker_loop import WorkerLoop
+from cube.trust.joining.join import find_others
+from cube.trust.joining.record import NodeRecord
+from cube.trust.joining.registration import Registration
 from cube.worker.machine import Worker
 from cube.worker.settings import WorkerSettings
 

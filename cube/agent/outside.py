@@ -26,7 +26,7 @@ from cube.ports.log import Log
 from cube.ports.prober import Prober
 from cube.ports.remote import RemoteNodes
 from cube.services.launch_networks import LaunchNetworks
-from cube.services.stored_values import StoredValues
+from cube.trust.stored_values import StoredValues
 
 
 class Host(Protocol):

@@ -12,8 +12,6 @@ from pathlib import Path
 
 from cube.adapters import entropy
 from cube.adapters.prober import SocketProber
-from cube.adapters.trust.gossip_seal import AesSeal
-from cube.adapters.trust.tickets import Ed25519Tickets
 from cube.agent.base import Base
 from cube.agent.ending import end_with_log
 from cube.agent.host import NodeHost
@@ -32,7 +30,9 @@ from cube.ports.driver import Driver
 from cube.ports.remote import RemoteNodes
 from cube.raft.log import PySyncObjLog
 from cube.raft.settings import RaftSettings
-from cube.services.joining.record import NodeRecord
+from cube.trust.adapters.gossip_seal import AesSeal
+from cube.trust.adapters.tickets import Ed25519Tickets
+from cube.trust.joining.record import NodeRecord
 
 
 def make_access(base: Base) -> Access:

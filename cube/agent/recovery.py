@@ -39,7 +39,7 @@ from cube.raft.offline import (
     give_order,
     read_contents,
 )
-from cube.services.joining.record import RECORD, read_record, write_record
+from cube.trust.joining.record import RECORD, read_record, write_record
 
 RAFT = "raft"  # in the data directory
 ACTOR = "recovery"  # in the cluster's history

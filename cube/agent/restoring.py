@@ -13,8 +13,6 @@ import msgspec
 from cube.adapters import entropy
 from cube.adapters.file_disk import FileDisk, sync_path, write_atomically
 from cube.adapters.system_clock import SystemClock
-from cube.adapters.trust.authority import X509Certificates
-from cube.adapters.trust.envelope import open_envelope
 from cube.agent.drivers import TASKS_DIRECTORY
 from cube.agent.recovery import RAFT, free_path, make_order, now_text
 from cube.cluster.adapters.backup_files import (
@@ -43,11 +41,13 @@ from cube.model.trust import (
     secret_hash,
 )
 from cube.raft.offline import TERM_LEAP, make_member
-from cube.services.joining.bootstrap import make_api_token
-from cube.services.joining.certificates import CA, CA_KEY_PURPOSE, CERTIFICATE, KEY
-from cube.services.joining.keyring import KEYS, cluster_gossip_keys, open_sealed
-from cube.services.joining.record import RECORD, NodeRecord, write_record
 from cube.statemachine import snapshot
+from cube.trust.adapters.authority import X509Certificates
+from cube.trust.adapters.envelope import open_envelope
+from cube.trust.joining.bootstrap import make_api_token
+from cube.trust.joining.certificates import CA, CA_KEY_PURPOSE, CERTIFICATE, KEY
+from cube.trust.joining.keyring import KEYS, cluster_gossip_keys, open_sealed
+from cube.trust.joining.record import RECORD, NodeRecord, write_record
 
 ASIDE = "before-restore-"  # with the time: where what was there is kept
 UNFINISHED = b'{"unfinished": "cube raft snapshot restore ended before its time: run it again"}\n'

@@ -38,7 +38,7 @@ from cube.model.places import OPERATOR_TOKEN_FILE, default_data_dir
 from cube.model.rootless import WITHOUT_ROOT
 from cube.model.trust import format_join_token
 from cube.services.cluster_view import ClusterView
-from cube.services.joining.record import RECORD
+from cube.trust.joining.record import RECORD
 
 JOIN_TOKEN_VARIABLES = ("CUBE_JOIN_TOKEN", "CUBE_AUTH_JOIN_TOKEN")
 

@@ -14,15 +14,6 @@ from aiohttp import web
 
 from cube.adapters import entropy
 from cube.adapters.file_disk import FileDisk
-from cube.adapters.trust.authority import (
-    X509Certificates,
-    certificate_facts,
-    is_for,
-    is_issued_by,
-    read_node_certificate,
-)
-from cube.adapters.trust.envelope import open_envelope, seal_envelope
-from cube.adapters.trust.tls import CERTIFICATE, NodeTls
 from cube.agent.ending import EXIT_FOREIGN_DATA, Ended
 from cube.api.lookup import NodesAt
 from cube.api.node_connector import NodeConnector
@@ -38,17 +29,26 @@ from cube.model.trust import (
     NodeRole,
     key_id,
 )
-from cube.services.admission import Admission, Consensus
-from cube.services.joining.certificates import (
+from cube.statemachine.rotation import objection
+from cube.trust.adapters.authority import (
+    X509Certificates,
+    certificate_facts,
+    is_for,
+    is_issued_by,
+    read_node_certificate,
+)
+from cube.trust.adapters.envelope import open_envelope, seal_envelope
+from cube.trust.adapters.tls import CERTIFICATE, NodeTls
+from cube.trust.admission import Admission, Consensus
+from cube.trust.joining.certificates import (
     CA,
     KEY,
     NAMES_MAX,
     EnrolDesk,
     Renewal,
 )
-from cube.services.joining.keyring import Keyring
-from cube.services.joining.token_desk import KeyringTokenIssuer
-from cube.statemachine.rotation import objection
+from cube.trust.joining.keyring import Keyring
+from cube.trust.joining.token_issuer import KeyringTokenIssuer
 
 MEANWHILE_CERTIFICATE, MEANWHILE_KEY = "meanwhile.crt", "meanwhile.key"
 _CERTIFICATE = re.compile(r"-----BEGIN CERTIFICATE-----[^-]+-----END CERTIFICATE-----")
@@ -221,7 +221,7 @@ class NodeTrust:
         self._disk.replace(CERTIFICATE, answer.encode())
         self.tls.renew()
 
-    # services.ca_rotation.NodeFiles
+    # trust.ca_rotation.NodeFiles
 
     def trusted_cas(self) -> tuple[str, ...]:
         data = self._disk.read(CA) or b""

@@ -7,7 +7,7 @@ from pathlib import Path
 from cube.agent.ending import EXIT_REMOVED, copied
 from cube.cluster.state_feed import StateFeed
 from cube.model.cluster import NodeFacts
-from cube.services.joining.registration import Registration
+from cube.trust.joining.registration import Registration
 
 
 async def end_of_twins(

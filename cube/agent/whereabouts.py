@@ -18,7 +18,7 @@ from cube.config import Config
 from cube.config.settings import LOOPBACK
 from cube.model.addresses import is_loopback, is_unspecified, split_address
 from cube.model.errors import BadConfig, ConfigError
-from cube.services.joining.record import RECORD, NodeRecord
+from cube.trust.joining.record import RECORD, NodeRecord
 
 # An address that is nobody's (RFC 5737): the way there is the way to everybody else.
 ELSEWHERE = "192.0.2.1"

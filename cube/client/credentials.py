@@ -89,6 +89,6 @@ def _is_insecure(directory: Path) -> bool:
 
 
 class _Record(msgspec.Struct, frozen=True):
-    """Of cube.services.joining.record.NodeRecord."""
+    """Of cube.trust.joining.record.NodeRecord."""
 
     insecure: bool | None = None

@@ -75,7 +75,7 @@ class Launch(msgspec.Struct, frozen=True, kw_only=True):
 
     Identity is (task_id, attempt). `env` is final, CUBE_* included. Limits of 0 mean none. `user` is
     empty for the driver's default. For a driver, secrets are in it: `env_from` and `login_from` have
-    become part of `env` and `login` (services.stored_values), and the files have their data. Nothing
+    become part of `env` and `login` (trust.stored_values), and the files have their data. Nothing
     of this is shown by repr().
     """
 

@@ -1,5 +1,5 @@
 """Who may do what, and what proves it: keys, tokens, certificates as values. Nothing here can
-encrypt or sign; cube.adapters.trust does.
+encrypt or sign; cube.trust does.
 
 Secrets are bytes in structs whose repr does not show them. What enters the log is a hash (tokens)
 or sealed with the cluster key (the CA's key, the gossip keys), which is never in the log.

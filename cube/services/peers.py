@@ -14,8 +14,8 @@ from cube.ports.log import LEARNERS_MAX, Log, Progress, RaftRole
 from cube.ports.remote import NodeRemoved, Redirected
 from cube.ports.trust import EnrolGrant, EnrolRefusal, EnrolRequest, bootstrap_purpose
 from cube.services.cluster_view import ClusterView
-from cube.services.joining.certificates import EnrolDesk
 from cube.statemachine.divergence import Judged, StateDigest
+from cube.trust.joining.certificates import EnrolDesk
 
 
 class PeerDesk:

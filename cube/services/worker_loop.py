@@ -26,7 +26,7 @@ from cube.ports.prober import Prober
 from cube.services.checks import named, run_check
 from cube.services.launch_networks import LaunchNetworks
 from cube.services.port_tests import PortTests
-from cube.services.stored_values import StoredValues
+from cube.trust.stored_values import StoredValues
 from cube.worker import inputs as i
 from cube.worker import instructions as do
 from cube.worker.launch import with_app_limits

@@ -44,7 +44,7 @@ _log = logging.getLogger(__name__)
 
 
 class Secrets(Protocol):
-    """cube.services.stored_values.StoredValues."""
+    """cube.trust.stored_values.StoredValues."""
 
     def seal(self, name: str, value: bytes) -> tuple[bytes, bytes]: ...
 

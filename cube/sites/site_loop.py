@@ -21,10 +21,10 @@ from cube.model.launch import Launch
 from cube.model.proxy_trust import is_trusted
 from cube.model.stored import CERT, Stored
 from cube.ports.clock import Clock
-from cube.services.stored_values import StoredValues
 from cube.sites.core.certificates import secret_of
 from cube.sites.core.proxy_config import Certificate, SitePlanner, challenges_of, document
 from cube.sites.core.proxy_interface import SiteCertificates, SiteProxy
+from cube.trust.stored_values import StoredValues
 
 TOGETHER_S = 0.05  # changes within this time are one document
 DAY_MS = 86_400_000

@@ -16,7 +16,7 @@ from cube.config import build
 from cube.model.addresses import join_address
 from cube.model.errors import Unavailable
 from cube.model.ids import NodeId
-from cube.services.joining.record import RECORD, NodeRecord
+from cube.trust.joining.record import RECORD, NodeRecord
 from tests.ports import free_ports
 
 READY_S = 30

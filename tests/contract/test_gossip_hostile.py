@@ -15,7 +15,6 @@ import psutil
 import pytest
 
 from cube.adapters.system_clock import SystemClock
-from cube.adapters.trust.gossip_seal import AesSeal
 from cube.cluster.adapters.udp import UdpDatagrams
 from cube.cluster.gossip_loop import GossipLoop
 from cube.gossip.effects import MemberChanged
@@ -24,6 +23,7 @@ from cube.gossip.packets import Ping, encode
 from cube.gossip.settings import GossipSettings
 from cube.gossip.swim import Swim
 from cube.model.ids import ClusterId, NodeId
+from cube.trust.adapters.gossip_seal import AesSeal
 from tests.fakes.disk import FakeDisk
 from tests.ports import free_port
 from tests.waiting import until

@@ -11,15 +11,15 @@ import msgspec
 import pytest
 from aiohttp import web
 
-from cube.adapters.trust.authority import X509Certificates, make_request
-from cube.adapters.trust.http_join import ANSWER_BYTES_MAX, CA_PATH, ENROL_PATH, HttpJoin
-from cube.adapters.trust.tls import NodeTls
 from cube.model.errors import BadPacket, Unavailable
 from cube.model.ids import ClusterId, NodeId
 from cube.model.trust import JoinToken, NodeKeys
 from cube.ports.trust import EnrolGrant, EnrolRefusal, EnrolRequest, RefusalCode
-from cube.services.joining.certificates import CERTIFICATE, Enrolment
-from cube.services.joining.keyring import Keyring
+from cube.trust.adapters.authority import X509Certificates, make_request
+from cube.trust.adapters.http_join import ANSWER_BYTES_MAX, CA_PATH, ENROL_PATH, HttpJoin
+from cube.trust.adapters.tls import NodeTls
+from cube.trust.joining.certificates import CERTIFICATE, Enrolment
+from cube.trust.joining.keyring import Keyring
 from tests.fakes.disk import FakeDisk
 from tests.unit.trust.test_enrolment import Desk
 from tests.unit.trust.test_node_tls import CLUSTER, Authority

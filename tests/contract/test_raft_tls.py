@@ -11,7 +11,6 @@ from pathlib import Path
 
 import pytest
 
-from cube.adapters.trust.tls import NodeTls, ca_only_context, unverified_context
 from cube.model.errors import BadConfig, Unavailable
 from cube.model.ids import ClusterId, NodeId
 from cube.ports.log import RaftRole
@@ -21,6 +20,7 @@ from cube.raft.transport import wire
 from cube.raft.transport.links import Link
 from cube.raft.transport.streams import TlsStream
 from cube.raft.transport.transport import STRANGERS_MAX
+from cube.trust.adapters.tls import NodeTls, ca_only_context, unverified_context
 from tests.ports import free_port
 from tests.raft_support import PROPOSE_MS, ListReplica, RealCluster, propose_surely
 from tests.raft_tls import Authority, MemberTls

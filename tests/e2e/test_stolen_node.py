@@ -18,16 +18,16 @@ from cryptography.hazmat.primitives import hashes, serialization
 from cryptography.hazmat.primitives.asymmetric import ec
 
 from cube.adapters.file_disk import FileDisk
-from cube.adapters.trust.authority import issue, make_key, make_request
-from cube.adapters.trust.envelope import open_envelope
 from cube.agent.recovery import replayed
 from cube.model.errors import BadPacket
 from cube.model.ids import ClusterId, NodeId
 from cube.model.trust import CertificateIdentity, NodeKeys, NodeRole
 from cube.raft.offline import read_contents
 from cube.raft.transport.links import HELLO_DEADLINE_S
-from cube.services.joining.certificates import CA_KEY_PURPOSE
-from cube.services.joining.keyring import Keyring
+from cube.trust.adapters.authority import issue, make_key, make_request
+from cube.trust.adapters.envelope import open_envelope
+from cube.trust.joining.certificates import CA_KEY_PURPOSE
+from cube.trust.joining.keyring import Keyring
 from tests.e2e.harness import Node, TestCluster, same, wait_for
 from tests.e2e.test_trust import status_of
 

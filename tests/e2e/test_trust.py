@@ -15,11 +15,11 @@ from pathlib import Path
 import msgspec
 import pytest
 
-from cube.adapters.trust.authority import X509Certificates
 from cube.model.ids import NodeId
 from cube.model.trust import parse_join_token
 from cube.ports.trust import EnrolRequest
-from cube.services.joining.record import NodeRecord
+from cube.trust.adapters.authority import X509Certificates
+from cube.trust.joining.record import NodeRecord
 from tests.e2e.harness import EXAMPLES, ROOT, Node, TestCluster, curl, same, wait_for
 
 pytestmark = pytest.mark.e2e

@@ -4,11 +4,11 @@ from __future__ import annotations
 
 from collections.abc import Callable
 
-from cube.adapters.trust.envelope import open_envelope, seal_envelope
 from cube.model.cluster import ClusterState
 from cube.model.trust import NodeKeys
-from cube.services.joining.keyring import Keyring
-from cube.services.stored_values import StoredValues
+from cube.trust.adapters.envelope import open_envelope, seal_envelope
+from cube.trust.joining.keyring import Keyring
+from cube.trust.stored_values import StoredValues
 from tests.fakes.disk import FakeDisk
 
 NODE_KEYS = NodeKeys(cluster_key=b"c" * 32, gossip_keys=(b"g" * 32,))

@@ -8,8 +8,6 @@ import contextlib
 
 import msgspec
 
-from cube.adapters.trust.authority import X509Certificates
-from cube.adapters.trust.envelope import open_envelope, seal_envelope
 from cube.model import commands as c
 from cube.model.cluster import ClusterState
 from cube.model.errors import BadPacket, Unavailable
@@ -18,12 +16,14 @@ from cube.model.outcome import Outcome, Rejected
 from cube.model.rotation import NodeKeyFacts, ca_id
 from cube.model.stored import StoredKind
 from cube.model.trust import NodeKeys, key_id
-from cube.services.ca_rotation import CaRotations, to_be_given_the_key
-from cube.services.joining.keyring import Keyring, first_gossip_key, rotation_step
-from cube.services.joining.token_desk import KeyringTokenIssuer
-from cube.services.stored_values import StoredValues
 from cube.statemachine.apply import apply
 from cube.statemachine.rotation import objection
+from cube.trust.adapters.authority import X509Certificates
+from cube.trust.adapters.envelope import open_envelope, seal_envelope
+from cube.trust.ca_rotation import CaRotations, to_be_given_the_key
+from cube.trust.joining.keyring import Keyring, first_gossip_key, rotation_step
+from cube.trust.joining.token_issuer import KeyringTokenIssuer
+from cube.trust.stored_values import StoredValues
 from tests.builders import START_MS, facts
 from tests.fakes.clock import FakeClock
 from tests.fakes.disk import FakeDisk
@@ -167,7 +167,7 @@ class Member:
     def catch_up(self) -> None:
         self.applied = len(self.world.states) - 1
 
-    # services.ca_rotation.NodeFiles
+    # trust.ca_rotation.NodeFiles
 
     def trusted_cas(self) -> tuple[str, ...]:
         return msgspec.json.decode(self.disk.files["ca.crt"], type=tuple[str, ...])

@@ -14,14 +14,14 @@ from aiohttp.test_utils import TestClient, TestServer
 from aiohttp.web import Application, BaseRunner, Request
 
 from cube.adapters import entropy
-from cube.adapters.trust.authority import X509Certificates
-from cube.adapters.trust.envelope import seal_envelope
 from cube.api.app import make_app
 from cube.api.auth import Access
 from cube.api.call import Api, ApiSettings
 from cube.model import commands as c
 from cube.ports.blobs import ClusterBlobs
-from cube.services.joining.token_desk import KeyringTokenIssuer
+from cube.trust.adapters.authority import X509Certificates
+from cube.trust.adapters.envelope import seal_envelope
+from cube.trust.joining.token_issuer import KeyringTokenIssuer
 from tests.builders import Machine, World
 from tests.fakes.clock import FakeClock
 from tests.fakes.cluster import FakeCluster, FakeLocalTasks, FakeNodeGc, FakePeers

@@ -18,8 +18,8 @@ from cube.model.task import Task
 from cube.ports.driver import Driver
 from cube.ports.prober import Probed
 from cube.services.launch_networks import LaunchNetworks
-from cube.services.stored_values import StoredValues
 from cube.services.worker_loop import WorkerLoop
+from cube.trust.stored_values import StoredValues
 from cube.worker.machine import Worker
 from cube.worker.settings import WorkerSettings
 from tests import builders

@@ -11,9 +11,9 @@ from hypothesis import event, given, settings
 
 from cube.model.ids import NodeId
 from cube.ports.cluster import BootstrapView, JoinGrant, JoinRequest
-from cube.services.joining.bootstrap import Create, JoinThrough, Vouch, bootstrap_step
-from cube.services.joining.join import Joiner
-from cube.services.joining.record import NodeRecord, Records
+from cube.trust.joining.bootstrap import Create, JoinThrough, Vouch, bootstrap_step
+from cube.trust.joining.join import Joiner
+from cube.trust.joining.record import NodeRecord, Records
 from tests.examples import examples
 from tests.fakes.disk import FakeDisk
 from tests.fakes.remote import FakeRemote

@@ -13,10 +13,10 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
-from cube.adapters.trust.tls import NodeTls, ca_only_context
 from cube.model.ids import ClusterId
 from cube.raft.commands import NO_OP, encode_members, stamped, unstamped
 from cube.raft.transport import wire
+from cube.trust.adapters.tls import NodeTls, ca_only_context
 from tests.raft_tls import Authority
 
 AT_ONCE = 40

@@ -6,7 +6,6 @@ import msgspec
 import pytest
 
 from cube.adapters.linux_network.network import Made
-from cube.adapters.trust.gossip_seal import Heard
 from cube.cluster.state_repair import Record
 from cube.drivers.process.records import Claim, Exit, Run, Verdict
 from cube.model.audit import AuditNote
@@ -20,7 +19,8 @@ from cube.model.trust import NodeKeys
 from cube.raft.directory import MemberFile
 from cube.raft.offline import Order
 from cube.raft.storage.snapshots import SnapshotHeader
-from cube.services.joining.record import NodeRecord
+from cube.trust.adapters.gossip_seal import Heard
+from cube.trust.joining.record import NodeRecord
 from cube.worker.images import ImageRecord
 from tests.releases.schema import IN_LOG, Schema, Struct, changes, describe
 from tests.releases.supported import RELEASES, Release

@@ -12,9 +12,9 @@ import sys
 import threading
 from pathlib import Path
 
-from cube.adapters.trust.authority import make_ca, make_key
 from cube.api.routes import ROUTES
 from cube.model.ids import ClusterId
+from cube.trust.adapters.authority import make_ca, make_key
 from tests.e2e.harness import ROOT, Node, wait_for
 from tests.ports import free_port
 from tests.security.rig import ASK_S, FILES_MAX, Target, opened

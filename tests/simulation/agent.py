@@ -32,12 +32,12 @@ from cube.ports.cluster import JoinRequest, MemberStats
 from cube.ports.driver import Driver
 from cube.ports.log import LogStatus
 from cube.services.cluster_view import ClusterView
-from cube.services.joining.join import Joiner
-from cube.services.joining.keyring import Keyring
-from cube.services.joining.record import NodeRecord, Records
 from cube.services.launch_networks import LaunchNetworks
 from cube.services.peers import PeerDesk
-from cube.services.stored_values import StoredValues
+from cube.trust.joining.join import Joiner
+from cube.trust.joining.keyring import Keyring
+from cube.trust.joining.record import NodeRecord, Records
+from cube.trust.stored_values import StoredValues
 from tests.builders import facts
 from tests.simulation.api import Served
 from tests.simulation.host import CLUSTER, Host

@@ -20,7 +20,7 @@ from cube.cluster import (
 from cube.gossip.settings import GossipSettings
 from cube.services import exec_audit, leader_loop, orphans, usage_history, voter_loop
 from cube.services.driver_facts import DriverFacts
-from cube.services.joining import registration
+from cube.trust.joining import registration
 from cube.worker.settings import WorkerSettings
 
 # (module, constant): while something happens, and in a quiet hour.

@@ -19,9 +19,9 @@ from cryptography.hazmat.primitives.asymmetric import ec
 from cryptography.hazmat.primitives.asymmetric.types import PrivateKeyTypes
 from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 
-from cube.adapters.trust.authority import usage
 from cube.model.errors import BadPacket
 from cube.sites.core.proxy_config import Certificate
+from cube.trust.adapters.authority import usage
 
 KEPT = 1_024  # certificates that are not made again at each look
 NAMED_MAX = 3  # names in a sentence

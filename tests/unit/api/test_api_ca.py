@@ -10,8 +10,6 @@ from typing import Any
 import msgspec
 import pytest
 
-from cube.adapters.trust.authority import X509Certificates
-from cube.adapters.trust.envelope import seal_envelope
 from cube.api.auth import Access
 from cube.cli.commands.token_revocation import revoke_tokens
 from cube.cli.context import Settings
@@ -24,8 +22,10 @@ from cube.model.levels import OWNERSHIP
 from cube.model.places import CA_FILE, NODE_RECORD_FILE, OPERATOR_TOKEN_FILE
 from cube.model.rotation import ca_id
 from cube.model.trust import FIRST_OPERATOR, TokenRole, parse_api_token
-from cube.services.joining.certificates import CA_KEY_PURPOSE
-from cube.services.joining.keyring import first_gossip_key
+from cube.trust.adapters.authority import X509Certificates
+from cube.trust.adapters.envelope import seal_envelope
+from cube.trust.joining.certificates import CA_KEY_PURPOSE
+from cube.trust.joining.keyring import first_gossip_key
 from tests.fakes.keys import NODE_KEYS
 from tests.fakes.served import Served, served
 from tests.unit.api.passing import create_token

@@ -7,9 +7,6 @@ from typing import Any
 
 import pytest
 
-from cube.adapters.trust.authority import X509Certificates
-from cube.adapters.trust.envelope import open_envelope, seal_envelope
-from cube.adapters.trust.tickets import token_key
 from cube.api.auth import CallerKind, identify
 from cube.model import commands as c
 from cube.model.ids import ClusterId, NodeId
@@ -23,8 +20,11 @@ from cube.model.trust import (
     secret_hash,
     secret_matches,
 )
-from cube.services.joining.certificates import CA_KEY_PURPOSE
-from cube.services.joining.keyring import GOSSIP_PURPOSE, first_gossip_key
+from cube.trust.adapters.authority import X509Certificates
+from cube.trust.adapters.envelope import open_envelope, seal_envelope
+from cube.trust.adapters.tickets import token_key
+from cube.trust.joining.certificates import CA_KEY_PURPOSE
+from cube.trust.joining.keyring import GOSSIP_PURPOSE, first_gossip_key
 from tests.fakes.keys import NODE_KEYS
 from tests.fakes.served import Served, served
 

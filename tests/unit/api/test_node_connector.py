@@ -7,9 +7,9 @@ from pathlib import Path
 import aiohttp
 import pytest
 
-from cube.adapters.trust.tls import NodeTls
 from cube.api.node_connector import NodeConnector
 from cube.model.ids import NodeId
+from cube.trust.adapters.tls import NodeTls
 from tests.contract.test_http_join import says, served
 from tests.unit.trust.test_node_tls import CLUSTER, Authority
 

@@ -10,7 +10,6 @@ import pytest
 from aiohttp import WSMsgType
 from multidict import CIMultiDictProxy
 
-from cube.adapters.trust.tickets import Ed25519Tickets, token_key
 from cube.api.auth import FORWARDED
 from cube.api.tickets import TICKET, TICKET_CHARS_MAX, TICKET_MS, Ticket, write_ticket
 from cube.model import commands as c
@@ -19,6 +18,7 @@ from cube.model.ids import NodeId
 from cube.model.lifecycle import NodeStatus
 from cube.model.sessions import ExecCaller
 from cube.model.trust import TokenRole, secret_hash
+from cube.trust.adapters.tickets import Ed25519Tickets, token_key
 from tests.builders import TERM, World, job_spec
 from tests.fakes.served import Served, served
 from tests.unit.api.passing import create_token, passed_on_access

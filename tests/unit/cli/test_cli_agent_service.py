@@ -13,8 +13,6 @@ from typing import Any
 
 import pytest
 
-from cube.adapters.trust.authority import X509Certificates
-from cube.adapters.trust.authority import fingerprint as fingerprint_of
 from cube.cli.exits import CommandError
 from cube.cli.install import host, join_token
 from cube.cli.install.host_config import changed, template, values_of
@@ -23,6 +21,8 @@ from cube.cli.install.unit_file import UnitSettings, unit
 from cube.config import build
 from cube.model.ids import ClusterId
 from cube.model.trust import JoinToken, format_join_token
+from cube.trust.adapters.authority import X509Certificates
+from cube.trust.adapters.authority import fingerprint as fingerprint_of
 from tests.command_line import Typed
 
 FILE = "/etc/cube/cube.toml"

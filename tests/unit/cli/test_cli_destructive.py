@@ -15,8 +15,6 @@ from pathlib import Path
 import click
 import pytest
 
-from cube.adapters.trust.authority import X509Certificates
-from cube.adapters.trust.envelope import seal_envelope
 from cube.api.routes import ROUTES
 from cube.cli.confirm import confirm
 from cube.cli.exits import FAILED, USAGE, CommandError
@@ -26,7 +24,9 @@ from cube.model import commands as c
 from cube.model.ids import ClusterId
 from cube.model.lifecycle import NodeStatus
 from cube.model.trust import TokenRole
-from cube.services.joining.keyring import first_gossip_key
+from cube.trust.adapters.authority import X509Certificates
+from cube.trust.adapters.envelope import seal_envelope
+from cube.trust.joining.keyring import first_gossip_key
 from tests.builders import TERM, World, job_spec, node_facts
 from tests.command_line import Done, Typed, cube
 from tests.data_dirs import make_data_dir

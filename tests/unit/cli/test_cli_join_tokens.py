@@ -13,15 +13,15 @@ from pathlib import Path
 
 import pytest
 
-from cube.adapters.trust.authority import X509Certificates
-from cube.adapters.trust.envelope import seal_envelope
-from cube.adapters.trust.tickets import token_key
 from cube.api.auth import Access
 from cube.model import commands as c
 from cube.model.ids import ClusterId
 from cube.model.outcome import Done
 from cube.model.trust import ApiToken, TokenRecord, TokenRole, format_api_token, secret_hash
-from cube.services.joining.keyring import first_gossip_key
+from cube.trust.adapters.authority import X509Certificates
+from cube.trust.adapters.envelope import seal_envelope
+from cube.trust.adapters.tickets import token_key
+from cube.trust.joining.keyring import first_gossip_key
 from tests import command_line
 from tests.fakes.keys import NODE_KEYS
 from tests.fakes.served import Served, served

@@ -13,7 +13,6 @@ from pathlib import Path
 import msgspec
 import pytest
 
-from cube.adapters.trust.envelope import open_envelope, seal_envelope
 from cube.agent.recovery import replayed
 from cube.agent.restoring import read_keys
 from cube.agent.whereabouts import read_home
@@ -24,7 +23,8 @@ from cube.model.stored import StoredKind
 from cube.raft.commands import stamped, unstamped
 from cube.raft.offline import read_contents
 from cube.raft.storage.journal import FileJournal
-from cube.services.joining.record import NodeRecord
+from cube.trust.adapters.envelope import open_envelope, seal_envelope
+from cube.trust.joining.record import NodeRecord
 from tests.builders import START_MS
 from tests.command_line import Done, cube_alone
 from tests.data_dirs import CLUSTER, KEYS, LAST, TERM, make_data_dir

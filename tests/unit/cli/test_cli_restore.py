@@ -12,8 +12,6 @@ from pathlib import Path
 import msgspec
 import pytest
 
-from cube.adapters.trust.authority import X509Certificates
-from cube.adapters.trust.envelope import open_envelope, seal_envelope
 from cube.agent import restoring
 from cube.agent.recovery import replayed
 from cube.agent.restoring import newest_saved, read_keys, read_saved
@@ -29,10 +27,12 @@ from cube.model.stored import StoredKind
 from cube.model.trust import NodeKeys, TokenRole, parse_api_token, secret_matches
 from cube.model.volumeclaims import all_volumes
 from cube.raft.offline import read_contents
-from cube.services.joining.certificates import CA_KEY_PURPOSE
-from cube.services.joining.keyring import first_gossip_key
-from cube.services.joining.record import NodeRecord
 from cube.statemachine.snapshot import digest
+from cube.trust.adapters.authority import X509Certificates
+from cube.trust.adapters.envelope import open_envelope, seal_envelope
+from cube.trust.joining.certificates import CA_KEY_PURPOSE
+from cube.trust.joining.keyring import first_gossip_key
+from cube.trust.joining.record import NodeRecord
 from tests.builders import START_MS, World, job_spec
 from tests.command_line import cube_alone
 from tests.data_dirs import KEYS, make_data_dir

@@ -10,10 +10,10 @@ from pathlib import Path
 import pytest
 from aiohttp import web
 
-from cube.adapters.trust.tls import NodeTls
 from cube.client.client import Client
 from cube.client.credentials import Credentials, find
 from cube.client.errors import NoAgent
+from cube.trust.adapters.tls import NodeTls
 from tests.unit.trust.test_node_tls import CLUSTER, Authority
 
 TOKEN = "cube_00000000_" + "a" * 64

@@ -15,8 +15,8 @@ from cube.model.ids import NodeId
 from cube.model.lifecycle import NodeStatus
 from cube.model.trust import TokenRole, secret_hash
 from cube.ports.cluster import Proposed
-from cube.services import ca_rotation
-from cube.services.joining.keyring import rotation_step
+from cube.trust import ca_rotation
+from cube.trust.joining.keyring import rotation_step
 from tests.fakes.rotation_world import Member, World
 from tests.virtual_time import VirtualClock, run_virtual
 

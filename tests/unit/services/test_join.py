@@ -12,9 +12,9 @@ from cube.model.errors import BadPacket, OutcomeUnknown, Unavailable
 from cube.model.ids import NodeId
 from cube.ports.cluster import BootstrapView, JoinGrant, JoinRequest
 from cube.ports.remote import Redirected
-from cube.services.joining.bootstrap import Create, JoinThrough, Vouch, Wait, bootstrap_step
-from cube.services.joining.join import RETRY_MAX_S, Joiner
-from cube.services.joining.record import RECORD, NodeRecord, Records
+from cube.trust.joining.bootstrap import Create, JoinThrough, Vouch, Wait, bootstrap_step
+from cube.trust.joining.join import RETRY_MAX_S, Joiner
+from cube.trust.joining.record import RECORD, NodeRecord, Records
 from tests.fakes.disk import FakeDisk
 from tests.fakes.remote import FakeRemote
 from tests.virtual_time import run_virtual

@@ -8,13 +8,13 @@ from collections.abc import Sequence
 import pytest
 
 from cube.adapters.file_disk import FileDisk
-from cube.adapters.trust.envelope import open_envelope, seal_envelope
 from cube.model import commands as c
 from cube.model.errors import BadPacket, Unavailable
 from cube.model.ids import NodeId
 from cube.model.trust import GossipKey, NodeKeys, TrustState, key_id
 from cube.ports.cluster import MemberStats, MemberView
-from cube.services.joining.keyring import (
+from cube.trust.adapters.envelope import open_envelope, seal_envelope
+from cube.trust.joining.keyring import (
     GOSSIP_PURPOSE,
     KEYS,
     Keyring,

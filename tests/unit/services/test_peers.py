@@ -8,8 +8,6 @@ from typing import Any
 import msgspec
 import pytest
 
-from cube.adapters.trust.authority import X509Certificates
-from cube.adapters.trust.envelope import open_envelope
 from cube.cluster.leader_clock import LeaderClock
 from cube.cluster.readiness import Readiness
 from cube.cluster.state_digests import StateDigests
@@ -24,12 +22,14 @@ from cube.ports.log import LogPosition, RaftRole
 from cube.ports.remote import Redirected
 from cube.scheduler.liveness import Liveness
 from cube.services.cluster_view import ClusterView
-from cube.services.joining.certificates import EnrolDesk
-from cube.services.joining.keyring import Keyring
 from cube.services.leader_loop import LeaderLoop
 from cube.services.local_tasks import DriverTasks
 from cube.services.peers import PeerDesk
 from cube.services.voter_loop import VoterLoop
+from cube.trust.adapters.authority import X509Certificates
+from cube.trust.adapters.envelope import open_envelope
+from cube.trust.joining.certificates import EnrolDesk
+from cube.trust.joining.keyring import Keyring
 from tests.builders import facts
 from tests.fakes.cluster import FakeNodeGc
 from tests.fakes.disk import FakeDisk

@@ -33,8 +33,8 @@ from cube.ports.cluster import (
 )
 from cube.ports.remote import Redirected
 from cube.services.cluster_view import strangers
-from cube.services.joining.registration import LOOK_S, RETRY_MAX_S, Registration
 from cube.services.lease_keeper import LeaseKeeper
+from cube.trust.joining.registration import LOOK_S, RETRY_MAX_S, Registration
 from tests.builders import facts
 from tests.fakes.remote import FakeRemote
 from tests.virtual_time import VirtualClock, run_virtual

@@ -7,7 +7,6 @@ from typing import Any
 import msgspec
 import pytest
 
-from cube.adapters.trust.envelope import open_envelope, seal_envelope
 from cube.model import commands as c
 from cube.model.errors import DriverFailed, Unavailable
 from cube.model.ids import ClusterId, NodeId, TaskId
@@ -20,8 +19,9 @@ from cube.model.stored import (
     StoredRef,
 )
 from cube.model.trust import NodeKeys
-from cube.services.joining.keyring import Keyring
-from cube.services.stored_values import StoredValues
+from cube.trust.adapters.envelope import open_envelope, seal_envelope
+from cube.trust.joining.keyring import Keyring
+from cube.trust.stored_values import StoredValues
 from tests.builders import Machine
 from tests.fakes.disk import FakeDisk
 from tests.fakes.keys import stored_values

@@ -9,7 +9,10 @@ from cryptography.hazmat.primitives.asymmetric import ec, ed25519
 from hypothesis import given
 from hypothesis import strategies as st
 
-from cube.adapters.trust.authority import (
+from cube.model.errors import BadPacket
+from cube.model.ids import ClusterId, NodeId
+from cube.model.trust import CertificateIdentity, NodeRole
+from cube.trust.adapters.authority import (
     NAMES_MAX,
     fingerprint,
     issue,
@@ -19,9 +22,6 @@ from cube.adapters.trust.authority import (
     read_node_certificate,
     verify_issued,
 )
-from cube.model.errors import BadPacket
-from cube.model.ids import ClusterId, NodeId
-from cube.model.trust import CertificateIdentity, NodeRole
 
 NOW_MS = 1_800_000_000_000
 DAY_MS = 86_400_000

@@ -9,10 +9,6 @@ import pytest
 
 from cube.adapters import entropy
 from cube.adapters.file_disk import FileDisk
-from cube.adapters.trust.authority import X509Certificates, read_node_certificate
-from cube.adapters.trust.envelope import open_envelope, seal_envelope
-from cube.adapters.trust.tickets import token_key
-from cube.adapters.trust.tls import NodeTls
 from cube.api.auth import CallerKind, identify
 from cube.model import codec
 from cube.model import commands as c
@@ -28,10 +24,14 @@ from cube.model.trust import (
     shared_join_secret,
 )
 from cube.ports.trust import EnrolGrant, EnrolRefusal, EnrolRequest
-from cube.services.admission import Admission
-from cube.services.joining.bootstrap import NewTrust, make_trust
-from cube.services.joining.certificates import EnrolDesk
 from cube.statemachine.snapshot import dump
+from cube.trust.adapters.authority import X509Certificates, read_node_certificate
+from cube.trust.adapters.envelope import open_envelope, seal_envelope
+from cube.trust.adapters.tickets import token_key
+from cube.trust.adapters.tls import NodeTls
+from cube.trust.admission import Admission
+from cube.trust.joining.bootstrap import NewTrust, make_trust
+from cube.trust.joining.certificates import EnrolDesk
 from tests.builders import Machine
 from tests.fakes.clock import FakeClock
 from tests.fakes.cluster import FakeCluster

@@ -17,8 +17,6 @@ from pathlib import Path
 import pytest
 from aiohttp import web
 
-from cube.adapters.trust.http_join import HttpJoin
-from cube.adapters.trust.tls import NodeTls
 from cube.client.client import Client
 from cube.client.credentials import Credentials
 from cube.client.errors import NoAgent, StreamBroken
@@ -28,6 +26,8 @@ from cube.model.ids import NodeId
 from cube.ports.cluster import LogRequest
 from cube.ports.log import LogPosition
 from cube.tls import client_context, is_cut_off, new_context
+from cube.trust.adapters.http_join import HttpJoin
+from cube.trust.adapters.tls import NodeTls
 from tests.unit.trust.test_node_tls import CLUSTER, Authority
 
 BODY = b"x" * 200_000
@@ -116,7 +116,7 @@ async def test_an_answer_to_a_node_is_whole_or_an_error(files: Path) -> None:
 async def test_a_ca_that_is_asked_for_is_whole_or_an_error(
     files: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("cube.adapters.trust.http_join.ANSWER_BYTES_MAX", len(BODY))
+    monkeypatch.setattr("cube.trust.adapters.http_join.ANSWER_BYTES_MAX", len(BODY))
     tls = NodeTls(files, CLUSTER)
     async with asyncio.timeout(PATIENCE_S), node(tls.api_server) as port, cutting(port) as between:
         assert await HttpJoin().ca(f"127.0.0.1:{port}") == BODY.decode()

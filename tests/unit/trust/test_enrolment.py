@@ -9,8 +9,6 @@ from typing import Any
 import msgspec
 import pytest
 
-from cube.adapters.trust.authority import X509Certificates, make_ca, read_node_certificate
-from cube.adapters.trust.envelope import open_envelope, seal_envelope
 from cube.model import commands as c
 from cube.model.cluster import ClusterState
 from cube.model.errors import BadPacket, OutcomeUnknown, Unavailable
@@ -20,14 +18,16 @@ from cube.model.log_throttle import TELL_EVERY_MS
 from cube.model.outcome import Done
 from cube.model.trust import CertificateIdentity, JoinToken, NodeKeys, NodeRole, secret_hash
 from cube.ports.trust import EnrolGrant, EnrolRefusal, EnrolRequest, RefusalCode
-from cube.services.admission import (
+from cube.trust.adapters.authority import X509Certificates, make_ca, read_node_certificate
+from cube.trust.adapters.envelope import open_envelope, seal_envelope
+from cube.trust.admission import (
     HOSTS_MAX,
     WRONG_FORGET_MS,
     WRONG_MAX,
     Admission,
     WrongSecrets,
 )
-from cube.services.joining.certificates import (
+from cube.trust.joining.certificates import (
     CA,
     CA_KEY_PURPOSE,
     CERTIFICATE,
@@ -35,7 +35,7 @@ from cube.services.joining.certificates import (
     EnrolDesk,
     Enrolment,
 )
-from cube.services.joining.keyring import Keyring, first_gossip_key
+from cube.trust.joining.keyring import Keyring, first_gossip_key
 from tests.builders import Machine
 from tests.fakes.clock import FakeClock
 from tests.fakes.cluster import FakeCluster

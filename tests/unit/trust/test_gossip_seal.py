@@ -9,7 +9,6 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from cube.adapters.trust.gossip_seal import HEARD, SENDER_BYTES_MAX, AesSeal
 from cube.gossip.replay_filter import (
     RESERVE,
     SENDERS_MAX,
@@ -21,6 +20,7 @@ from cube.gossip.replay_filter import (
 from cube.gossip.seal import SEAL_BYTES_MAX, Seal
 from cube.model.errors import BadPacket, Unavailable
 from cube.model.ids import ClusterId, NodeId
+from cube.trust.adapters.gossip_seal import HEARD, SENDER_BYTES_MAX, AesSeal
 from tests.examples import examples
 from tests.fakes.disk import FakeDisk
 from tests.fakes.plain_seal import PlainSeal

@@ -8,13 +8,13 @@ from collections.abc import AsyncIterator
 import pytest
 
 from cube.adapters.system_clock import SystemClock
-from cube.adapters.trust.gossip_seal import AesSeal
 from cube.cluster.gossip_loop import GossipLoop
 from cube.gossip.member import MemberState
 from cube.gossip.swim import Swim
 from cube.model.errors import Unavailable
 from cube.model.ids import ClusterId, NodeId
 from cube.ports.datagrams import Datagrams
+from cube.trust.adapters.gossip_seal import AesSeal
 from tests.fakes.disk import FakeDisk
 from tests.fakes.memory_net import MemoryNet
 from tests.unit.test_gossip_loop import FAST

@@ -11,12 +11,12 @@ from pathlib import Path
 
 import pytest
 
-from cube.adapters.trust import tls
-from cube.adapters.trust.authority import issue, make_ca, make_key, make_request
-from cube.adapters.trust.tls import NodeTls, ca_only_context, unverified_context
 from cube.model.errors import BadPacket, Unavailable
 from cube.model.ids import ClusterId, NodeId
 from cube.model.trust import CertificateIdentity, NodeRole
+from cube.trust.adapters import tls
+from cube.trust.adapters.authority import issue, make_ca, make_key, make_request
+from cube.trust.adapters.tls import NodeTls, ca_only_context, unverified_context
 
 CLUSTER = ClusterId("cluster-1")
 DAY_MS = 86_400_000

@@ -10,8 +10,8 @@ import pytest
 from cube.model.errors import BadPacket, Unavailable
 from cube.model.ids import ClusterId, NodeId
 from cube.model.trust import BACKDATE_MS, NODE_CERTIFICATE_MS, NodeCertificate, NodeRole
-from cube.services.joining import certificates
-from cube.services.joining.certificates import Renewal
+from cube.trust.joining import certificates
+from cube.trust.joining.certificates import Renewal
 from tests.virtual_time import VirtualClock, run_virtual
 
 DAY_S = 86_400

@@ -7,9 +7,9 @@ import ssl
 import pytest
 from cryptography import x509
 
-from cube.adapters.trust.authority import read_node_certificate
 from cube.model.errors import BadPacket
 from cube.sites.adapters.site_certificates import PERIOD_MS, PERIODS, X509SiteCertificates
+from cube.trust.adapters.authority import read_node_certificate
 from tests.site_certificates import signed
 
 KEY = b"k" * 32

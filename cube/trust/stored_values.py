@@ -25,7 +25,7 @@ from cube.model.stored import (
     refs_in_tasks,
 )
 from cube.model.trust import KEY_BYTES
-from cube.services.joining.keyring import Keyring, OpenEnvelope, SealEnvelope, open_sealed
+from cube.trust.joining.keyring import Keyring, OpenEnvelope, SealEnvelope, open_sealed
 
 
 class StoredValues:

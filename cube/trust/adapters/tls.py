@@ -12,12 +12,12 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import TypeVar
 
-from cube.adapters.trust.authority import read_peer
 from cube.model.errors import BadPacket, Unavailable
 from cube.model.ids import ClusterId, NodeId
 from cube.model.places import CA_FILE, NODE_CERTIFICATE_FILE, NODE_KEY_FILE
 from cube.model.trust import CertificateIdentity
 from cube.tls import new_context
+from cube.trust.adapters.authority import read_peer
 
 CERTIFICATE, KEY, CA = NODE_CERTIFICATE_FILE, NODE_KEY_FILE, CA_FILE  # in the data directory
 

@@ -17,7 +17,6 @@ from cryptography.hazmat.primitives import hashes, serialization
 from cryptography.hazmat.primitives.asymmetric import ec
 from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 
-from cube.adapters.trust import tickets
 from cube.model.errors import BadPacket
 from cube.model.ids import ClusterId
 from cube.model.rotation import NodeKeyFacts, ca_id
@@ -31,6 +30,7 @@ from cube.model.trust import (
     node_uri,
     parse_node_uri,
 )
+from cube.trust.adapters import tickets
 
 NAMES_MAX = 16  # addresses that one certificate vouches for
 PEERS_REMEMBERED = 1_024  # certificates that were read: each request on a connection asks again

@@ -32,8 +32,8 @@ from cube.model.trust import (
 from cube.ports.cluster import BootstrapView
 from cube.ports.disk import Disk
 from cube.ports.trust import Certificates
-from cube.services.joining.certificates import CA, CA_KEY_PURPOSE, CERTIFICATE, KEY
-from cube.services.joining.keyring import RandomBytes, SealEnvelope, first_gossip_key
+from cube.trust.joining.certificates import CA, CA_KEY_PURPOSE, CERTIFICATE, KEY
+from cube.trust.joining.keyring import RandomBytes, SealEnvelope, first_gossip_key
 
 FOUNDING = "founding.json"  # in the data directory, 0600: what the log has not got yet
 

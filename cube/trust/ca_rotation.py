@@ -30,11 +30,11 @@ from cube.model.stored import Stored, StoredVersion
 from cube.model.trust import NodeKeys, TrustState, key_id
 from cube.ports.clock import Clock
 from cube.ports.cluster import Proposed
-from cube.services.joining.certificates import CA_KEY_PURPOSE
-from cube.services.joining.keyring import Keyring, OpenEnvelope
-from cube.services.joining.token_desk import KeyringTokenIssuer
-from cube.services.stored_values import StoredValues
 from cube.statemachine.rotation import behind, sealed_otherwise
+from cube.trust.joining.certificates import CA_KEY_PURPOSE
+from cube.trust.joining.keyring import Keyring, OpenEnvelope
+from cube.trust.joining.token_issuer import KeyringTokenIssuer
+from cube.trust.stored_values import StoredValues
 
 LOOK_S = 0.5  # between looks at a rotation, while there is one: a phase may take one look
 IDLE_S = 2.0  # while there is none

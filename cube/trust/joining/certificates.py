@@ -28,8 +28,8 @@ from cube.ports.trust import (
     JoinRemote,
     RefusalCode,
 )
-from cube.services.admission import Admission
-from cube.services.joining.keyring import Keyring, OpenEnvelope, open_sealed
+from cube.trust.admission import Admission
+from cube.trust.joining.keyring import Keyring, OpenEnvelope, open_sealed
 
 CA, CERTIFICATE, KEY = CA_FILE, NODE_CERTIFICATE_FILE, NODE_KEY_FILE  # in the data directory, 0600
 CA_KEY_PURPOSE = "ca-key"  # of an envelope in the log

@@ -10,8 +10,8 @@ from collections.abc import Awaitable, Callable, Sequence
 from cube.model.errors import OutcomeUnknown, Unavailable
 from cube.ports.cluster import BootstrapView, JoinGrant, JoinRequest
 from cube.ports.remote import Redirected, RemoteNodes
-from cube.services.joining.bootstrap import Create, JoinThrough, Vouch, Wait, bootstrap_step
-from cube.services.joining.record import NodeRecord, Records
+from cube.trust.joining.bootstrap import Create, JoinThrough, Vouch, Wait, bootstrap_step
+from cube.trust.joining.record import NodeRecord, Records
 
 LOOK_S = 0.3  # between looks at the others while waiting for bootstrap_expect
 RETRY_S = 0.5  # first pause between attempts to join; doubles up to

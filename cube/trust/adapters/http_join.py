@@ -7,14 +7,14 @@ import ssl
 import aiohttp
 import msgspec
 
-from cube.adapters.trust.envelope import open_envelope
-from cube.adapters.trust.tls import ca_only_context, unverified_context
 from cube.cluster.adapters.http_peers import read_body
 from cube.model.addresses import split_address
 from cube.model.errors import BadPacket, Unavailable
 from cube.model.trust import shared_envelope_key
 from cube.ports.cluster import BootstrapView
 from cube.ports.trust import EnrolGrant, EnrolRefusal, EnrolRequest, bootstrap_purpose
+from cube.trust.adapters.envelope import open_envelope
+from cube.trust.adapters.tls import ca_only_context, unverified_context
 
 CALL_TIMEOUT_S = 5.0
 ANSWER_BYTES_MAX = 64 << 10  # a grant is a few kilobytes

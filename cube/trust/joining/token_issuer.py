@@ -19,8 +19,8 @@ from cube.model.trust import (
     key_id,
 )
 from cube.ports.trust import Certificates
-from cube.services.joining.certificates import CA_KEY_PURPOSE
-from cube.services.joining.keyring import GOSSIP_PURPOSE, Keyring, RandomBytes, SealEnvelope
+from cube.trust.joining.certificates import CA_KEY_PURPOSE
+from cube.trust.joining.keyring import GOSSIP_PURPOSE, Keyring, RandomBytes, SealEnvelope
 
 
 class KeyringTokenIssuer:
