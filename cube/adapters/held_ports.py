@@ -9,9 +9,9 @@ from collections.abc import Mapping
 
 from cube.adapters import port_users
 from cube.adapters.host_ports import port_free
-from cube.adapters.linux_network.questions import NAMES_PORT
 from cube.model.network import RANGES
 from cube.model.spec import Protocol
+from cube.network.adapters.linux.dns_fallback import NAMES_PORT
 
 Port = tuple[Protocol, int]
 EVERYWHERE = "0.0.0.0"
@@ -41,7 +41,7 @@ class HeldPorts:
     def hold(
         self, wanted: frozenset[Port], at_loopback: Mapping[Port, frozenset[str]] | None = None
     ) -> frozenset[Port]:
-        """See cube.services.network_loop.PortHolder."""
+        """See cube.network.network_loop.PortHolder."""
         before, self._at_loopback = self._at_loopback, at_loopback or {}
         kept = {port for port in wanted if before.get(port) == self._at_loopback.get(port)}
         for port in self._held.keys() - kept:
@@ -55,7 +55,7 @@ class HeldPorts:
         return (protocol, port) in self._held or port_free(host, port, protocol)
 
     def is_used_elsewhere(self, port: Port) -> bool:
-        """See cube.services.network_loop.PortHolder."""
+        """See cube.network.network_loop.PortHolder."""
         own = [one for one in self._own if one.replace(".", "").isdecimal()]  # not a host name
         ours = (EVERYWHERE, *own, *RANGES)
         return port_users.is_used_outside(port[1], port[0], ours, connections=False)

@@ -7,7 +7,6 @@ import contextlib
 from pathlib import Path
 
 from cube.adapters.file_disk import FileDisk
-from cube.adapters.linux_network.network import MADE, LinuxNetwork
 from cube.adapters.system_clock import SystemClock
 from cube.adapters.trees import remove_tree
 from cube.agent.drivers import TASKS_DIRECTORY, make_drivers
@@ -17,6 +16,7 @@ from cube.drivers.process.driver import ProcessDriver
 from cube.model.errors import DriverFailed
 from cube.model.ids import ClusterId
 from cube.model.launch import Observation, RunState
+from cube.network.adapters.linux.network import MADE, LinuxNetwork
 from cube.ports.driver import Driver
 from cube.trust.joining.record import read_record
 

@@ -6,7 +6,6 @@ import os
 from collections.abc import Callable, Mapping
 from pathlib import Path
 
-from cube.adapters.linux_network.identity import TaskIdentities
 from cube.agent.confined import why_no_processes
 from cube.cluster.state_feed import StateFeed
 from cube.config import Config, Switch
@@ -15,6 +14,7 @@ from cube.drivers.process.driver import ProcessDriver
 from cube.drivers.process.settings import ProcessSettings
 from cube.model.allowed import account_range
 from cube.model.ids import ClusterId, NodeId
+from cube.network.adapters.linux.identity import TaskIdentities
 from cube.ports.clock import Clock
 from cube.ports.driver import Driver
 from cube.services.shared_images import SharedImages

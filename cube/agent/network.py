@@ -10,12 +10,6 @@ from collections.abc import Callable, Mapping
 import msgspec
 
 from cube.adapters.held_ports import HeldPorts
-from cube.adapters.linux_network import ranges
-from cube.adapters.linux_network.links import INBOUND_PORT
-from cube.adapters.linux_network.names import Names
-from cube.adapters.linux_network.network import MADE, PROBE_ID, LinuxNetwork
-from cube.adapters.linux_network.probe import LinuxProbe
-from cube.adapters.name_server import AsyncNameServer
 from cube.agent.base import Base
 from cube.agent.node import Loops, Node
 from cube.agent.sites import NodeSites
@@ -24,11 +18,17 @@ from cube.model.addresses import is_loopback
 from cube.model.cluster import port_key
 from cube.model.errors import Unavailable
 from cube.model.network import PORTS_TAKEN_MAX, Mesh, MeshKind, NetworkSettings
-from cube.ports.network import Network
+from cube.network.adapters.linux import ranges
+from cube.network.adapters.linux.links import INBOUND_PORT
+from cube.network.adapters.linux.names import Names
+from cube.network.adapters.linux.network import MADE, PROBE_ID, LinuxNetwork
+from cube.network.adapters.linux.probe import LinuxProbe
+from cube.network.adapters.name_server import AsyncNameServer
+from cube.network.core.host_interface import Network
+from cube.network.network_loop import NetworkLoop
+from cube.network.path_probes import PathProbes
+from cube.network.resolver import Resolver
 from cube.services.launch_networks import LaunchNetworks
-from cube.services.network_loop import NetworkLoop
-from cube.services.path_probes import PathProbes
-from cube.services.resolver import Resolver
 
 ENGINE_SOCKET = "unix:///var/run/docker.sock"  # where an engine listens that was told nothing
 INSPECTIONS_MAX = 5  # of up to 20 s each, before the node goes on without the network

@@ -26,7 +26,7 @@ from cube.model.ids import CommandId, NodeId
 from cube.model.levels import versions
 from cube.model.path_faults import path_warnings
 from cube.model.volumeclaims import lost_volume_warnings
-from cube.network.egress import without_egress
+from cube.network.core.egress import without_egress
 from cube.ports.cluster import AppliedEvents, LocalTasks, MemberView, Proposed, failing
 from cube.ports.log import Log, LogStatus, Progress, RaftRole
 from cube.ports.node_gc import NodeGc

@@ -15,8 +15,8 @@ from cube.model.launch import Launch
 from cube.model.network import MeshKind, gateway, task_address
 from cube.model.servicename import NoAddress
 from cube.model.spec import DriverName
-from cube.network.service_address import address_of, client_of, variables
-from cube.services.network_loop import NetworkLoop
+from cube.network.core.service_address import address_of, client_of, variables
+from cube.network.network_loop import NetworkLoop
 from cube.sites.site_loop import SiteLoop
 
 

@@ -21,12 +21,12 @@ if __name__ == "__main__":
 
 from cube.adapters.file_disk import FileDisk
 from cube.adapters.held_ports import HeldPorts
-from cube.adapters.linux_network.network import LinuxNetwork
-from cube.adapters.name_server import AsyncNameServer
 from cube.model import commands as c
 from cube.model.network import NetworkSettings, Transport
-from cube.services.network_loop import NetworkLoop
-from cube.services.resolver import Resolver
+from cube.network.adapters.linux.network import LinuxNetwork
+from cube.network.adapters.name_server import AsyncNameServer
+from cube.network.network_loop import NetworkLoop
+from cube.network.resolver import Resolver
 from tests.builders import job
 from tests.fakes.mesh_cluster import RANGE, MeshCluster, container, mesh_facts
 

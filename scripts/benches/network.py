@@ -24,7 +24,7 @@ import docker
 import psutil
 
 from cube.model.network import Transport, service_address
-from cube.network.values import Endpoint
+from cube.network.core.values import Endpoint
 from tests.e2e.harness import ROOT
 from tests.faults.networked import networked
 from tests.network.conftest import why_not

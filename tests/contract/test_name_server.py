@@ -11,9 +11,9 @@ from pathlib import Path
 
 import pytest
 
-from cube.adapters import name_server
-from cube.adapters.name_server import ANSWERING_EACH_MAX, AsyncNameServer
 from cube.model.errors import Unavailable
+from cube.network.adapters import name_server
+from cube.network.adapters.name_server import ANSWERING_EACH_MAX, AsyncNameServer
 
 HERE = "127.0.0.1"
 

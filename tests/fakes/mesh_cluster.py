@@ -11,8 +11,8 @@ from cube.model.network import RANGES, Mesh, MeshKind, NetworkSettings
 from cube.model.resources import Resources
 from cube.model.spec import DriverName, GroupSpec, PortSpec
 from cube.model.task import Task
-from cube.network.plan import plan
-from cube.network.values import NodeNetwork, Service
+from cube.network.core.plan import plan
+from cube.network.core.values import NodeNetwork, Service
 from tests.builders import GIB, Machine, facts, group
 
 RANGE = RANGES[0]

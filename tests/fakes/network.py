@@ -13,14 +13,14 @@ from cube.model.errors import Unavailable
 from cube.model.ids import NodeId
 from cube.model.network import Mesh, MeshKind, NetworkSettings
 from cube.model.spec import Protocol
-from cube.network.values import Endpoint, NodeNetwork
-from cube.services.network_loop import NetworkLoop
+from cube.network.core.values import Endpoint, NodeNetwork
+from cube.network.network_loop import NetworkLoop
 from tests.builders import Machine, facts, job
 from tests.fakes.mesh_cluster import ON, MeshCluster, container
 
 
 class FakeNetwork:
-    """cube.ports.network.Network. `wanted`: what is in force; None: nothing is. `refusal`: what
+    """cube.network.core.host_interface.Network. `wanted`: what is in force; None: nothing is. `refusal`: what
     apply() says no with."""
 
     def __init__(self, mesh: Mesh | None = None) -> None:

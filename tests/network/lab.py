@@ -22,12 +22,12 @@ from typing import Any
 
 import msgspec
 
-from cube.adapters.linux_network.identity import install_filter
-from cube.adapters.linux_network.names import Names
 from cube.model.ids import JobId, NodeId, TaskId
 from cube.model.network import Mesh, Transport, gateway, node_network, service_address, task_address
 from cube.model.spec import Protocol
-from cube.network.values import (
+from cube.network.adapters.linux.identity import install_filter
+from cube.network.adapters.linux.names import Names
+from cube.network.core.values import (
     DnsClient,
     Endpoint,
     HostPort,

@@ -13,10 +13,10 @@ from pathlib import Path
 import msgspec
 
 from cube.adapters.file_disk import FileDisk
-from cube.adapters.linux_network.network import LinuxNetwork
 from cube.model.errors import CubeError
 from cube.model.ids import TaskId
-from cube.network.values import NodeNetwork
+from cube.network.adapters.linux.network import LinuxNetwork
+from cube.network.core.values import NodeNetwork
 
 
 class Order(msgspec.Struct):

@@ -10,11 +10,11 @@ from collections.abc import Iterator
 import msgspec
 import pytest
 
-from cube.adapters.linux_network.links import INBOUND_PORT, NOWHERE
-from cube.adapters.linux_network.names import ACCEPTED, mac
 from cube.model.network import Transport, gateway, service_address, task_address
 from cube.model.spec import Protocol
-from cube.network.values import Endpoint, HostPort
+from cube.network.adapters.linux.links import INBOUND_PORT, NOWHERE
+from cube.network.adapters.linux.names import ACCEPTED, mac
+from cube.network.core.values import Endpoint, HostPort
 from tests.faults.networks import inside
 from tests.network.conftest import why_not
 from tests.network.lab import ANSWER_S, PORT, RANGE, SILENCE_S, TUNNEL_PORT, Lab, until

@@ -7,11 +7,11 @@ import subprocess
 
 import pytest
 
-from cube.adapters.linux_network.links import INBOUND_PORT
-from cube.adapters.linux_network.names import mac
 from cube.model.network import gateway, node_network, service_address, task_address
 from cube.model.spec import Protocol
-from cube.network.values import Endpoint, HostPort, PortEndpoints
+from cube.network.adapters.linux.links import INBOUND_PORT
+from cube.network.adapters.linux.names import mac
+from cube.network.core.values import Endpoint, HostPort, PortEndpoints
 from tests.faults.networks import inside
 from tests.network.lab import PORT, RANGE, SILENCE_S, Lab, repeats
 

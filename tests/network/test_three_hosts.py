@@ -7,8 +7,8 @@ from concurrent.futures import ThreadPoolExecutor
 import pytest
 
 from cube.model.network import gateway, service_address, task_address
-from cube.network.values import Endpoint
-from cube.ports.network import Network
+from cube.network.core.host_interface import Network
+from cube.network.core.values import Endpoint
 from tests.fakes.network import FakeNetwork
 from tests.network.lab import PORT, RANGE, Lab
 

@@ -14,7 +14,7 @@ import pytest
 
 from cube.model.network import service_address, task_address
 from cube.model.spec import Protocol
-from cube.network.values import Endpoint
+from cube.network.core.values import Endpoint
 from tests.network.lab import PORT, RANGE, SILENCE_S, Lab, until
 
 pytestmark = pytest.mark.root

@@ -19,9 +19,9 @@ from cube.model.lifecycle import Desired, Health, NodeStatus, TaskState
 from cube.model.network import Mesh
 from cube.model.spec import PortSpec, Protocol
 from cube.model.task import Task
-from cube.network.names import Forward, NameTable, answer, failed
-from cube.network.plan import Planner, plan
-from cube.network.values import Endpoint, NodeNetwork, slots
+from cube.network.core.names import Forward, NameTable, answer, failed
+from cube.network.core.plan import Planner, plan
+from cube.network.core.values import Endpoint, NodeNetwork, slots
 from cube.statemachine.snapshot import dump, load
 from tests.builders import group, job
 from tests.examples import examples

@@ -5,7 +5,6 @@ from __future__ import annotations
 import msgspec
 import pytest
 
-from cube.adapters.linux_network.network import Made
 from cube.cluster.state_repair import Record
 from cube.drivers.process.records import Claim, Exit, Run, Verdict
 from cube.model.audit import AuditNote
@@ -16,6 +15,7 @@ from cube.model.levels import LEVEL, SINCE
 from cube.model.savedstate import SavedHeader
 from cube.model.spec import JobType
 from cube.model.trust import NodeKeys
+from cube.network.adapters.linux.network import Made
 from cube.raft.directory import MemberFile
 from cube.raft.offline import Order
 from cube.raft.storage.snapshots import SnapshotHeader

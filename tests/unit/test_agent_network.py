@@ -8,11 +8,11 @@ from pathlib import Path
 
 import pytest
 
-from cube.adapters.linux_network import ranges
 from cube.agent.network import why_none
 from cube.config import build
 from cube.model.errors import Unavailable
 from cube.model.network import RANGES, MeshKind
+from cube.network.adapters.linux import ranges
 
 REACHABLE = {"bind": {"advertise": "10.0.0.1"}}
 

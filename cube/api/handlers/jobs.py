@@ -41,7 +41,7 @@ from cube.model.views.jobs import JobChanged, JobTree, JobValid, JobVersionView,
 from cube.model.views.why import WhyView
 from cube.model.volumeclaims import volume_names_of
 from cube.model.warnings import warnings
-from cube.network import service_address
+from cube.network.core import service_address
 from cube.ports.cluster import Proposed
 from cube.scheduler import dependencies, ports
 from cube.sites.core import proxy_job

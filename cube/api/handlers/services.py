@@ -22,8 +22,8 @@ from cube.model.spec import GroupSpec
 from cube.model.task import Task, TaskPort
 from cube.model.views.answers import Page
 from cube.model.views.services import AnswerView, EndpointView, ServiceView, SiteView
-from cube.network.external import ExternalAddress, external_addresses
-from cube.network.job_part import names_of, networks_of
+from cube.network.core.external import ExternalAddress, external_addresses
+from cube.network.core.job_plan import names_of, networks_of
 from cube.sites.core.certificate_status import site_view
 
 NOBODY = NodeId("")

@@ -11,7 +11,6 @@ from collections.abc import Mapping
 from pathlib import Path
 from typing import Any
 
-from cube.adapters.linux_network.tools import attempt
 from cube.agent.beating import is_ready
 from cube.agent.drivers import runs_processes
 from cube.agent.whereabouts import SystemHost
@@ -45,6 +44,7 @@ from cube.model.addresses import is_loopback, join_address
 from cube.model.errors import Unavailable
 from cube.model.path_faults import firewalld_command
 from cube.model.units import plural
+from cube.network.adapters.linux.tools import attempt
 
 READY_S = 60.0  # an agent takes a second, joining some more; a cluster that is away takes any time
 LOOK_S = 0.2

@@ -2,7 +2,7 @@
 
 In vepa mode, so that every packet of every task is routed by the host, between neighbours too. The engine
 adds no rules for such a network, and publishes no ports of it: that is the host's business
-(adapters/linux_network). Its own name server is not asked: names must outlive the engine.
+(network/adapters/linux). Its own name server is not asked: names must outlive the engine.
 """
 
 from __future__ import annotations
@@ -73,7 +73,7 @@ def with_resolver(launch: Launch) -> Launch:
 
 
 class Identities(Protocol):
-    """Binds containers to their addresses (adapters.linux_network.identity). Methods may block."""
+    """Binds containers to their addresses (network.adapters.linux.identity). Methods may block."""
 
     def mac_address(self, task_id: TaskId) -> str: ...
 

@@ -30,7 +30,7 @@ from cube.model.lifecycle import Desired
 from cube.model.network import gateway, service_address, task_address
 from cube.model.spec import GroupSpec
 from cube.model.task import Task
-from cube.network.job_part import replaced_spec
+from cube.network.core.job_plan import replaced_spec
 
 ADMIN_HOST = "cube"  # the Host of requests to the proxy's admin socket
 CHALLENGES_PATH = "/.well-known/acme-challenge/"

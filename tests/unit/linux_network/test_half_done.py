@@ -8,11 +8,11 @@ from pathlib import Path
 import pytest
 
 from cube.adapters.file_disk import FileDisk
-from cube.adapters.linux_network import network
-from cube.adapters.linux_network.links import Seen
-from cube.adapters.linux_network.names import Names
 from cube.model.network import RANGES, Transport
-from cube.network.values import NodeNetwork
+from cube.network.adapters.linux import network
+from cube.network.adapters.linux.links import Seen
+from cube.network.adapters.linux.names import Names
+from cube.network.core.values import NodeNetwork
 
 NAMES = Names("cube", 3)
 
@@ -40,7 +40,7 @@ def test_what_is_left_says_whose_it_is(commands: int, monkeypatch: pytest.Monkey
         return ""
 
     monkeypatch.setattr(network, "run", run)
-    monkeypatch.setattr("cube.adapters.linux_network.host.accept_no_more", lambda _: None)
+    monkeypatch.setattr("cube.network.adapters.linux.host.accept_no_more", lambda _: None)
     monkeypatch.setattr(
         network, "_seen", lambda _: Seen(links=dict.fromkeys(left[:-2] + left[-1:], ""))
     )
@@ -68,8 +68,8 @@ def test_what_is_half_made_says_whose_it_is(
 
     monkeypatch.setattr(network, "run", run)
     monkeypatch.setattr(network, "_seen", lambda _: Seen())
-    monkeypatch.setattr("cube.adapters.linux_network.host.accept", lambda _: None)
-    monkeypatch.setattr("cube.adapters.linux_network.host.set_up", lambda _: None)
+    monkeypatch.setattr("cube.network.adapters.linux.host.accept", lambda _: None)
+    monkeypatch.setattr("cube.network.adapters.linux.host.set_up", lambda _: None)
     maker = network.LinuxNetwork(
         FileDisk(tmp_path), interface="cube", port=7703, address="10.1.2.3", owner="/data"
     )

@@ -9,14 +9,14 @@ import struct
 import msgspec
 import pytest
 
-from cube.adapters.linux_network import links, rules, wg
-from cube.adapters.linux_network.links import Seen
-from cube.adapters.linux_network.names import ACCEPTED, Names
-from cube.adapters.linux_network.seen import seen
-from cube.adapters.linux_network.watch import removes
 from cube.model.ids import JobId, NodeId, TaskId
 from cube.model.network import NODE_NUMBER_MAX, Transport
-from cube.network.values import DnsClient, Endpoint, NodeNetwork, Peer, Service, TaskAddress
+from cube.network.adapters.linux import links, rules, wg
+from cube.network.adapters.linux.ip_output import seen
+from cube.network.adapters.linux.links import Seen
+from cube.network.adapters.linux.names import ACCEPTED, Names
+from cube.network.adapters.linux.watch import removes
+from cube.network.core.values import DnsClient, Endpoint, NodeNetwork, Peer, Service, TaskAddress
 
 NAMES = Names("cube", 1)
 NEAR = Peer(NodeId("near"), 3, "", 7703, "kn", is_up=True)

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from cube.model.network import Mesh, MeshKind
-from cube.network.egress import without_egress
+from cube.network.core.egress import without_egress
 from tests.fakes.mesh_cluster import MeshCluster, mesh_facts
 
 # As adapters/linux_network tells it of a host without wireguard-tools: its tasks have addresses.

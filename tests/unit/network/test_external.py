@@ -8,7 +8,7 @@ import pytest
 from cube.model.cluster import port_key
 from cube.model.network import Mesh, MeshKind
 from cube.model.spec import PortSpec, Protocol
-from cube.network.external import ExternalAddress, external_addresses, url
+from cube.network.core.external import ExternalAddress, external_addresses, url
 from tests.builders import job
 from tests.fakes.mesh_cluster import MeshCluster, container, mesh_facts
 

@@ -16,7 +16,7 @@ from cube.model.apps import AppAction, ChangeApp
 from cube.model.ids import JobId
 from cube.model.outcome import Rejected, RejectReason
 from cube.model.spec import PortSpec
-from cube.network.names import Forward, NameTable, answer, failed
+from cube.network.core.names import Forward, NameTable, answer, failed
 from tests.builders import group, job
 from tests.fakes.mesh_cluster import SQL, MeshCluster, address, container
 

@@ -11,7 +11,7 @@ from cube.model.lifecycle import NodeStatus
 from cube.model.network import UNREACHABLE_MAX, Firewall, Mesh, PathReport
 from cube.model.path_faults import path_faults, path_warnings
 from cube.model.spec import PortSpec
-from cube.network.probing import broken_paths, count_misses, next_targets
+from cube.network.core.probing import broken_paths, count_misses, next_targets
 from cube.scheduler import why_network
 from tests.builders import job
 from tests.fakes.mesh_cluster import MeshCluster, container, mesh_facts

@@ -11,8 +11,8 @@ from cube.model.ids import NodeId
 from cube.model.lifecycle import NodeStatus
 from cube.model.network import Mesh, MeshKind, NetworkSettings, service_address
 from cube.model.spec import CronSpec, JobType, PortSpec, Protocol
-from cube.network.plan import Planner
-from cube.network.values import (
+from cube.network.core.plan import Planner
+from cube.network.core.values import (
     DnsClient,
     Endpoint,
     HostPort,

@@ -10,7 +10,7 @@ from cube.model.cluster import ClusterState, Node
 from cube.model.network import RANGES, Mesh, MeshKind, NetworkSettings, service_address
 from cube.model.servicename import NoAddress
 from cube.model.spec import DriverName, GroupSpec, PortSpec
-from cube.network.service_address import address_of, client_of, variables, warnings
+from cube.network.core.service_address import address_of, client_of, variables, warnings
 from tests.builders import Machine, group, job
 from tests.fakes.mesh_cluster import MeshCluster, container, mesh_facts
 

@@ -73,7 +73,7 @@ def test_a_node_without_mesh_has_networks_of_its_engine_or_none() -> None:
 async def test_a_task_does_not_start_into_a_network_that_is_not_there(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr("cube.services.network_loop.STANDS_S", 0)
+    monkeypatch.setattr("cube.network.network_loop.STANDS_S", 0)
     world = World(networked("a"))
     networks = LaunchNetworks(ME, world.machine, world.loop, lambda number: f"cube{number}p")
     with pytest.raises(DriverFailed, match="is not ready"):

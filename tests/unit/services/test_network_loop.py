@@ -11,7 +11,7 @@ from cube.model.ids import NodeId
 from cube.model.network import NetworkSettings
 from cube.model.restarts import AnnounceRestart
 from cube.model.spec import DriverName, PortSpec, Protocol
-from cube.services.network_loop import STANDS_S
+from cube.network.network_loop import STANDS_S
 from tests.builders import group, job
 from tests.fakes.mesh_cluster import ON, container
 from tests.fakes.network import World, networked, switched

@@ -7,8 +7,8 @@ import asyncio
 from cube.model.cluster import ClusterState
 from cube.model.errors import Unavailable
 from cube.model.network import service_address
-from cube.ports.names import Answer
-from cube.services.resolver import Resolver
+from cube.network.core.dns_interface import Answer
+from cube.network.resolver import Resolver
 from tests.fakes.mesh_cluster import ON
 from tests.fakes.network import World, networked
 from tests.virtual_time import run_virtual
@@ -20,7 +20,7 @@ def question(name: str) -> bytes:
 
 
 class Server:
-    """cube.ports.names.NameServer. `refuses`: its port is another program's; `silent`: who says nothing."""
+    """cube.network.core.dns_interface.NameServer. `refuses`: its port is another program's; `silent`: who says nothing."""
 
     def __init__(self) -> None:
         self.address = ""

@@ -20,9 +20,9 @@ import msgspec
 
 from cube.model.ids import JobId
 from cube.model.network import GATEWAY_NUMBER
-from cube.network import dns
-from cube.network.dns import Code, Question, RecordType
-from cube.network.values import DnsClient, NodeNetwork, Service
+from cube.network.core import dns
+from cube.network.core.dns import Code, Question, RecordType
+from cube.network.core.values import DnsClient, NodeNetwork, Service
 
 _OURS = "cube"
 _UNDER_OURS = ".cube"

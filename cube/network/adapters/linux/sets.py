@@ -5,11 +5,11 @@ from __future__ import annotations
 from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import dataclass
 
-from cube.adapters.linux_network.links import remote
-from cube.adapters.linux_network.names import Names, mac
 from cube.model.network import gateway, node_network
 from cube.model.spec import Protocol
-from cube.network.values import (
+from cube.network.adapters.linux.links import remote
+from cube.network.adapters.linux.names import Names, mac
+from cube.network.core.values import (
     SLOTS_FEW,
     SLOTS_MANY,
     Endpoint,

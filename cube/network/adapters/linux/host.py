@@ -9,11 +9,11 @@ import re
 import socket
 from pathlib import Path
 
-from cube.adapters.linux_network.names import ACCEPTED, Names
-from cube.adapters.linux_network.tools import attempt, find
 from cube.model.errors import Unavailable
 from cube.model.network import Firewall
-from cube.network.values import Endpoint, NodeNetwork
+from cube.network.adapters.linux.names import ACCEPTED, Names
+from cube.network.adapters.linux.tools import attempt, find
+from cube.network.core.values import Endpoint, NodeNetwork
 
 IPV4 = Path("/proc/sys/net/ipv4")
 TUNNEL_BYTES = 80  # what WireGuard takes of a packet, over IPv6 too; VXLAN takes less

@@ -15,9 +15,9 @@ from cube.model.cluster import ClusterState
 from cube.model.errors import DriverFailed, Unavailable
 from cube.model.ids import NodeId
 from cube.model.spec import Protocol as PortProtocol
-from cube.network.plan import Planner
-from cube.network.values import NodeNetwork
-from cube.ports.network import Network
+from cube.network.core.host_interface import Network
+from cube.network.core.plan import Planner
+from cube.network.core.values import NodeNetwork
 
 TOGETHER_S = 0.05  # after one change, the next ones wait so long and are one transaction
 LOOK_S = 0.25  # how often gossip is asked whom it suspects

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 
-from cube.adapters.linux_network.links import NOWHERE, remote
 from cube.model.network import node_network
-from cube.network.values import NodeNetwork
+from cube.network.adapters.linux.links import NOWHERE, remote
+from cube.network.core.values import NodeNetwork
 
 KEEPALIVE_S = 25  # a node behind NAT stays reachable: routers forget a silent way after 30 s
 

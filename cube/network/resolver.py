@@ -9,10 +9,10 @@ from collections.abc import Callable
 from cube.model.cluster import ClusterState
 from cube.model.errors import Unavailable
 from cube.model.network import gateway
-from cube.network.names import Forward, NameTable, answer, failed
-from cube.network.values import NodeNetwork
-from cube.ports.names import NameServer
-from cube.services.network_loop import NetworkLoop
+from cube.network.core.dns_interface import NameServer
+from cube.network.core.names import Forward, NameTable, answer, failed
+from cube.network.core.values import NodeNetwork
+from cube.network.network_loop import NetworkLoop
 
 UPSTREAMS_MAX = 3  # as every resolver: the third is the last that is tried
 RETRY_S = 5.0  # the port may be another program's for a while
@@ -70,7 +70,7 @@ class Resolver:
         return True
 
     async def answer(self, packet: bytes, client: str, is_tcp: bool) -> bytes | None:
-        """See cube.ports.names.Answer."""
+        """See cube.network.core.dns_interface.Answer."""
         network = self._loop.wanted
         if network is None:
             return None

@@ -7,9 +7,9 @@ import json
 import re
 from collections.abc import Iterable, Iterator
 
-from cube.adapters.linux_network.tools import attempt
 from cube.model.errors import Unavailable
 from cube.model.network import RANGES
+from cube.network.adapters.linux.tools import attempt
 
 ROUTES = (
     "ip",

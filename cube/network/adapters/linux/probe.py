@@ -14,13 +14,13 @@ import socket
 from collections.abc import Callable, Collection
 from concurrent.futures import ThreadPoolExecutor
 
-from cube.adapters.linux_network import host
-from cube.adapters.linux_network.names import Names
-from cube.adapters.linux_network.questions import NAMES_PORT
-from cube.adapters.linux_network.tools import run
 from cube.model.errors import Unavailable
 from cube.model.network import Firewall, gateway, probe_address
-from cube.network.values import NodeNetwork
+from cube.network.adapters.linux import host
+from cube.network.adapters.linux.dns_fallback import NAMES_PORT
+from cube.network.adapters.linux.names import Names
+from cube.network.adapters.linux.tools import run
+from cube.network.core.values import NodeNetwork
 
 PORT = 7706
 PING, PONG = b"ping", b"pong"
@@ -33,7 +33,7 @@ _CLONE_NEWNET = 0x40000000
 
 
 class LinuxProbe:
-    """Implements cube.ports.network.PathProbe."""
+    """Implements cube.network.core.host_interface.PathProbe."""
 
     def __init__(self, interface: str, mac_address: Callable[[], str]) -> None:
         self.interface = interface

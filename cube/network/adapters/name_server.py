@@ -10,7 +10,7 @@ import os
 from pathlib import Path
 
 from cube.model.errors import Unavailable
-from cube.ports.names import Answer
+from cube.network.core.dns_interface import Answer
 
 PORT = 53
 RESOLV_CONF = Path("/etc/resolv.conf")

@@ -9,8 +9,8 @@ import socket
 import struct
 from collections.abc import Callable, Collection, Iterator
 
-from cube.adapters.linux_network.links import ROUTE_PROTOCOL
-from cube.adapters.linux_network.names import Names
+from cube.network.adapters.linux.links import ROUTE_PROTOCOL
+from cube.network.adapters.linux.names import Names
 
 APART_S = 1.0  # between two calls: with a program that undoes our work each time we do not race
 READ_BYTES = 1 << 16

@@ -11,9 +11,9 @@ from cube.model.cluster import ClusterState
 from cube.model.errors import Unavailable
 from cube.model.network import UNREACHABLE_MAX, Firewall, PathReport
 from cube.model.path_faults import answers_probes
-from cube.network.probing import broken_paths, count_misses, next_targets
-from cube.network.values import NodeNetwork
-from cube.ports.network import PathProbe
+from cube.network.core.host_interface import PathProbe
+from cube.network.core.probing import broken_paths, count_misses, next_targets
+from cube.network.core.values import NodeNetwork
 
 ROUND_S = 4.0
 

@@ -17,8 +17,8 @@ from cube.model.ids import JobId, NodeId
 from cube.model.ingress import INGRESS_JOB
 from cube.model.lifecycle import NodeStatus
 from cube.model.network import gateway
-from cube.network.job_part import JobPart, MeshNode, ingress_network, part_of, replaced_spec
-from cube.network.values import NodeNetwork, Peer, PublishedPort
+from cube.network.core.job_plan import JobPart, MeshNode, ingress_network, part_of, replaced_spec
+from cube.network.core.values import NodeNetwork, Peer, PublishedPort
 
 _AWAY = (NodeStatus.DOWN, NodeStatus.LEFT)
 _NOBODY: frozenset[NodeId] = frozenset()

@@ -9,9 +9,9 @@ import os
 import socket
 from pathlib import Path
 
-from cube.adapters.linux_network.tools import attempt, find, run
 from cube.model.errors import Unavailable
 from cube.model.network import MeshKind
+from cube.network.adapters.linux.tools import attempt, find, run
 
 # Debian 12's wireguard-go asks for none, and loses thousands of packets a second for it.
 SOCKET_BUFFER_BYTES = 7 << 20

@@ -5,9 +5,9 @@ from __future__ import annotations
 from collections.abc import Iterator, Mapping
 from dataclasses import dataclass, field
 
-from cube.adapters.linux_network.names import Names, mac
 from cube.model.network import Transport, gateway, node_network, services_network
-from cube.network.values import NodeNetwork, Peer
+from cube.network.adapters.linux.names import Names, mac
+from cube.network.core.values import NodeNetwork, Peer
 
 INBOUND_PORT = 7704  # UDP, inside the tunnel only
 INBOUND_BYTES = 50  # what the second envelope takes of a packet

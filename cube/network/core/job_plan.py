@@ -23,7 +23,7 @@ from cube.model.lifecycle import Desired, TaskState
 from cube.model.network import service_address
 from cube.model.spec import GroupSpec, JobSpec, Protocol
 from cube.model.task import Task, TaskPort
-from cube.network.values import (
+from cube.network.core.values import (
     DnsClient,
     Endpoint,
     HostPort,

@@ -6,7 +6,7 @@ from collections.abc import Callable, Collection
 from typing import Protocol
 
 from cube.model.network import Firewall, Mesh
-from cube.network.values import NodeNetwork
+from cube.network.core.values import NodeNetwork
 
 
 class Network(Protocol):

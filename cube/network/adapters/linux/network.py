@@ -1,4 +1,4 @@
-"""cube.ports.network.Network on Linux: a plan becomes interfaces, routes, a tunnel and one table of rules.
+"""cube.network.core.host_interface.Network on Linux: a plan becomes interfaces, routes, a tunnel and one table of rules.
 
 All of it is the kernel's: nothing stops when this process does, and the next one takes it over.
 """
@@ -14,15 +14,15 @@ from collections.abc import Callable
 
 import msgspec
 
-from cube.adapters.linux_network import host, links, rules, seen, tunnel, wg
-from cube.adapters.linux_network.identity import TaskIdentities
-from cube.adapters.linux_network.names import Names
-from cube.adapters.linux_network.tools import OWN, PACKAGES, TimedOut, attempt, find, run
-from cube.adapters.linux_network.watch import Watch
 from cube.model.errors import Unavailable
 from cube.model.ids import TaskId
 from cube.model.network import RANGES, Mesh, MeshKind, Transport, gateway, probe_address
-from cube.network.values import Endpoint, NodeNetwork, Peer
+from cube.network.adapters.linux import host, ip_output, links, rules, tunnel, wg
+from cube.network.adapters.linux.identity import TaskIdentities
+from cube.network.adapters.linux.names import Names
+from cube.network.adapters.linux.tools import OWN, PACKAGES, TimedOut, attempt, find, run
+from cube.network.adapters.linux.watch import Watch
+from cube.network.core.values import Endpoint, NodeNetwork, Peer
 from cube.ports.disk import Disk
 
 log = logging.getLogger(__name__)
@@ -246,7 +246,7 @@ class LinuxNetwork:
 
     def _remove_forgotten(self, names: Names) -> None:
         """What the node made that had this data directory before it was emptied: it would have our port."""
-        for number in seen.made_by(self._owner, names.interface, run(*seen.LINKS)):
+        for number in ip_output.made_by(self._owner, names.interface, run(*ip_output.LINKS)):
             if number != names.number:
                 log.info("network_removed number=%d: of the node that was here before", number)
                 self._remove(Names(names.interface, number))
@@ -282,8 +282,8 @@ def _was_downgraded(names: Names) -> bool:
 
 
 def _seen(names: Names) -> links.Seen:
-    routes = attempt(*seen.ROUTES).stdout  # fails when there is no table yet
-    return seen.seen(names, run(*seen.LINKS), routes, run(*seen.RULES))
+    routes = attempt(*ip_output.ROUTES).stdout  # fails when there is no table yet
+    return ip_output.seen(names, run(*ip_output.LINKS), routes, run(*ip_output.RULES))
 
 
 def _ways(network: NodeNetwork | None) -> tuple[object, ...]:

@@ -6,9 +6,9 @@ the address of who asks, since names depend on it; each answer gets this node's 
 
 from __future__ import annotations
 
-from cube.adapters.linux_network.names import Names
 from cube.model.network import gateway
-from cube.network.values import NodeNetwork
+from cube.network.adapters.linux.names import Names
+from cube.network.core.values import NodeNetwork
 
 NAMES_PORT = 53  # where the resolver listens, at the gateway's address
 ASKED_MAX = 3  # nodes at once

@@ -15,9 +15,9 @@ import os
 import secrets
 import threading
 
-from cube.adapters.linux_network.tools import run
 from cube.model.errors import Unavailable
 from cube.model.ids import TaskId
+from cube.network.adapters.linux.tools import run
 from cube.ports.disk import Disk
 
 log = logging.getLogger(__name__)

@@ -5,10 +5,6 @@ from __future__ import annotations
 from collections.abc import Mapping
 from dataclasses import dataclass
 
-from cube.adapters.linux_network.links import INBOUND_PORT, NOWHERE, remote
-from cube.adapters.linux_network.names import ACCEPTED, NODE_MASK, Names
-from cube.adapters.linux_network.questions import NAMES_PORT, elsewhere
-from cube.adapters.linux_network.sets import Filled, filled, ipv4
 from cube.model.network import (
     Transport,
     gateway,
@@ -17,7 +13,11 @@ from cube.model.network import (
     services_network,
     tasks_network,
 )
-from cube.network.values import SLOTS_FEW, SLOTS_MANY, NodeNetwork
+from cube.network.adapters.linux.dns_fallback import NAMES_PORT, elsewhere
+from cube.network.adapters.linux.links import INBOUND_PORT, NOWHERE, remote
+from cube.network.adapters.linux.names import ACCEPTED, NODE_MASK, Names
+from cube.network.adapters.linux.sets import Filled, filled, ipv4
+from cube.network.core.values import SLOTS_FEW, SLOTS_MANY, NodeNetwork
 
 # The kernel reassembles fragments at priority -400, and the result seems to come from the interface of the
 # last fragment. Checks of a packet's origin must see each fragment.

@@ -6,8 +6,8 @@ import json
 import re
 from typing import Any
 
-from cube.adapters.linux_network.links import ROUTE_PROTOCOL, Seen
-from cube.adapters.linux_network.names import NODE_MASK, Names
+from cube.network.adapters.linux.links import ROUTE_PROTOCOL, Seen
+from cube.network.adapters.linux.names import NODE_MASK, Names
 
 # -N: numbers, whatever names the host's /etc/iproute2 has for them.
 LINKS = ("ip", "-json", "-details", "link", "show")
