@@ -5,16 +5,16 @@ from __future__ import annotations
 from functools import partial
 
 from cube.adapters import entropy, host
-from cube.adapters.blob_store import FileBlobs
-from cube.adapters.http_blobs import CONNECTIONS_MAX, HttpBlobs
-from cube.adapters.upstream_registry import UpstreamRegistries
 from cube.agent.base import Base
 from cube.config import Config
-from cube.services.blob_keeper import BlobKeeper
-from cube.services.blob_members import BlobMembers
-from cube.services.blob_upkeep import BlobUpkeep
-from cube.services.shared_images import SharedImages
-from cube.worker.blobs import RoomGauge, ranked
+from cube.images.adapters.blob_store import FileBlobs
+from cube.images.adapters.http_blobs import CONNECTIONS_MAX, HttpBlobs
+from cube.images.adapters.upstream_registry import UpstreamRegistries
+from cube.images.blob_keeper import BlobKeeper
+from cube.images.blob_members import BlobMembers
+from cube.images.blob_upkeep import BlobUpkeep
+from cube.images.core.blob_placement import RoomGauge, ranked
+from cube.images.shared_images import SharedImages
 
 DIRECTORY = "blobs"  # in the data directory
 

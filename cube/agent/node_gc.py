@@ -6,6 +6,8 @@ from collections.abc import Callable, Mapping
 
 from cube.cluster.state_feed import StateFeed
 from cube.config.settings import GcSection
+from cube.images.core.image_gc import ImageSettings
+from cube.images.image_gc_loop import ImageGc
 from cube.model.cluster import ClusterState
 from cube.model.ids import NodeId
 from cube.model.launch import ROOT_FACT
@@ -14,10 +16,8 @@ from cube.ports.clock import Clock
 from cube.ports.disk import Disk
 from cube.ports.driver import Driver
 from cube.services.driver_facts import DriverFacts
-from cube.services.image_gc import ImageGc
 from cube.services.node_gc import GarbageCollector
 from cube.services.output_gc import OutputGc
-from cube.worker.images import ImageSettings
 
 
 def make_node_gc(

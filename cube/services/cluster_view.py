@@ -15,6 +15,7 @@ from cube.cluster.proposer import Proposer
 from cube.cluster.readiness import Readiness
 from cube.cluster.silent_voters import without_quorum
 from cube.cluster.state_feed import StateFeed
+from cube.images.core.blob_placement import room_warning
 from cube.model.audit import AuditNote
 from cube.model.cluster import ClusterState, Node
 from cube.model.commands import Body
@@ -41,7 +42,6 @@ from cube.sites.core.certificate_status import explain_certificates
 from cube.sites.core.proxy_job import explain_sites
 from cube.statemachine.divergence import replica_warnings
 from cube.statemachine.rotation import behind
-from cube.worker.blobs import room_warning
 
 # A new leader's first message comes at once.
 SUCCESSOR_S = 2.0

@@ -6,9 +6,9 @@ from collections.abc import Callable
 
 import msgspec
 
+from cube.images.core.disk import DiskFloor
 from cube.model.launch import DISK_FACT, DISK_SHORT, ROOT_FACT, DriverInfo
 from cube.model.units import format_size
-from cube.worker.disk import DiskFloor
 
 
 class DiskPressure:

@@ -14,9 +14,9 @@ from pathlib import Path
 
 import pytest
 
-from cube.adapters import blob_store
-from cube.adapters.blob_store import ARRIVING, DAMAGED, FileBlobs
 from cube.adapters.host import disk_free_bytes
+from cube.images.adapters import blob_store
+from cube.images.adapters.blob_store import ARRIVING, DAMAGED, FileBlobs
 from cube.ports.blob_parts import DiskFailed
 from cube.ports.blobs import PIECE_BYTES
 from tests.contract.blob_cases import digest_of, noise

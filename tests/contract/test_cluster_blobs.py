@@ -9,6 +9,9 @@ from pathlib import Path
 
 import pytest
 
+from cube.images.blob_keeper import UPLOAD_SILENCE_MS, UPLOAD_SILENCE_SHORT_MS
+from cube.images.blob_upkeep import FETCHING_MS
+from cube.images.core.blob_placement import CACHED_MS, CACHED_SHORT_MS, UNNEEDED_MS
 from cube.model import commands as c
 from cube.model.errors import Unavailable
 from cube.model.ids import NodeId
@@ -17,9 +20,6 @@ from cube.model.node_gc import DiskRoom
 from cube.model.repository import Blob, PushedImage
 from cube.ports.blob_parts import Sending
 from cube.ports.blobs import PIECE_BYTES, ClusterBlobs, FoundBlob, Secured
-from cube.services.blob_keeper import UPLOAD_SILENCE_MS, UPLOAD_SILENCE_SHORT_MS
-from cube.services.blob_upkeep import FETCHING_MS
-from cube.worker.blobs import CACHED_MS, CACHED_SHORT_MS, UNNEEDED_MS
 from tests.builders import TERM
 from tests.contract.blob_cases import BlobContract, noise, pieces
 from tests.fakes.blob_world import GIB, BlobNode, BlobWorld, blob_world

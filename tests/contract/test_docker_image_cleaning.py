@@ -13,8 +13,8 @@ from cube.adapters import host
 from cube.adapters.file_disk import FileDisk
 from cube.adapters.system_clock import SystemClock
 from cube.drivers.docker.driver import DockerDriver
-from cube.services.image_gc import ImageGc
-from cube.worker.images import ImageSettings
+from cube.images.core.image_gc import ImageSettings
+from cube.images.image_gc_loop import ImageGc
 from tests.builders import World
 from tests.contract.docker_rig import DockerRig, shell
 from tests.contract.driver_cases import ended, new_task_id

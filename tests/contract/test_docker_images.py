@@ -14,11 +14,11 @@ import docker.errors
 import msgspec
 import pytest
 
+from cube.images.core.image_gc import ImageMemory
 from cube.model.errors import DriverFailed
 from cube.model.launch import Launch
 from cube.model.spec import DockerOptions
 from cube.ports.images import ImageStore
-from cube.worker.images import ImageMemory
 from tests.contract.docker_rig import IMAGE, DockerRig, shell
 from tests.contract.driver_cases import ended, new_task_id, read, text
 from tests.contract.image_cases import ImageContract

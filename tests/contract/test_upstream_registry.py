@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 from aiohttp import web
 
-from cube.adapters.upstream_registry import UpstreamRegistries
+from cube.images.adapters.upstream_registry import UpstreamRegistries
 from cube.model.errors import Unavailable
 from cube.model.manifests import MANIFEST_BYTES_MAX
 from tests.distribution import distribution

@@ -9,16 +9,16 @@ from pathlib import Path
 import msgspec
 
 from cube.adapters import entropy
-from cube.adapters.blob_store import ARRIVING, FileBlobs
-from cube.adapters.http_blobs import HttpBlobs
+from cube.images.adapters.blob_store import ARRIVING, FileBlobs
+from cube.images.adapters.http_blobs import HttpBlobs
+from cube.images.blob_keeper import BlobKeeper
+from cube.images.blob_members import BlobMembers
+from cube.images.blob_upkeep import BlobUpkeep
+from cube.images.core.blob_placement import RoomGauge
 from cube.model import commands as c
 from cube.model.lifecycle import NodeStatus
 from cube.model.node_gc import DiskRoom
 from cube.model.repository import Blob, PushedImage
-from cube.services.blob_keeper import BlobKeeper
-from cube.services.blob_members import BlobMembers
-from cube.services.blob_upkeep import BlobUpkeep
-from cube.worker.blobs import RoomGauge
 from tests.builders import TERM, World, node_facts
 from tests.contract.blob_cases import digest_of, pieces, read
 from tests.fakes.clock import FakeClock

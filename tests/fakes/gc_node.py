@@ -4,14 +4,14 @@ from __future__ import annotations
 
 from typing import Any
 
+from cube.images.core.image_gc import ImageSettings
+from cube.images.image_gc_loop import ImageGc
 from cube.model.ids import ClusterId, TaskId
 from cube.model.launch import Launch
 from cube.model.node_gc import DiskRoom
 from cube.ports.clock import Clock
-from cube.services.image_gc import ImageGc
 from cube.services.node_gc import GarbageCollector
 from cube.services.output_gc import OutputGc
-from cube.worker.images import ImageSettings
 from tests.builders import World, node_facts
 from tests.fakes.clock import FakeClock
 from tests.fakes.disk import FakeDisk

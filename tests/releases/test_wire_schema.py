@@ -7,6 +7,7 @@ import pytest
 
 from cube.cluster.state_repair import Record
 from cube.drivers.process.records import Claim, Exit, Run, Verdict
+from cube.images.core.image_gc import ImageRecord
 from cube.model.audit import AuditNote
 from cube.model.codec import decode, encode_command
 from cube.model.commands import Command, Noop
@@ -21,7 +22,6 @@ from cube.raft.offline import Order
 from cube.raft.storage.snapshots import SnapshotHeader
 from cube.trust.adapters.gossip_seal import Heard
 from cube.trust.joining.record import NodeRecord
-from cube.worker.images import ImageRecord
 from tests.releases.schema import IN_LOG, Schema, Struct, changes, describe
 from tests.releases.supported import RELEASES, Release
 

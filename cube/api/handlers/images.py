@@ -13,6 +13,7 @@ from cube.api.call import Call, Reply
 from cube.api.errors import Problem, did_you_mean
 from cube.api.lookup import shown
 from cube.api.render import rfc3339
+from cube.images.core.blob_placement import COPIES, places, ranked
 from cube.model.cluster import ClusterState, Job
 from cube.model.commands import RemoveImage
 from cube.model.images import digest_in
@@ -22,7 +23,6 @@ from cube.model.spec import JobSpec
 from cube.model.units import listed
 from cube.model.views.answers import Page
 from cube.model.views.images import ImageRemoved, ImageUserView, ImageView, RepositoryView
-from cube.worker.blobs import COPIES, places, ranked
 
 _DIGEST_PART = re.compile(r"(?:sha256:)?[0-9a-f]{4,64}")
 TAGS_TOLD = 10  # in a hint

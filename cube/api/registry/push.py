@@ -18,6 +18,7 @@ from cube.api.registry.manifests import (
     unknown_manifest,
 )
 from cube.api.registry_errors import Refusal
+from cube.images.core.blob_placement import COPIES
 from cube.model import commands as c
 from cube.model.manifests import (
     MANIFEST_BYTES_MAX,
@@ -29,7 +30,6 @@ from cube.model.manifests import (
 )
 from cube.model.repository import BLOBS_MAX, Blob, PushedImage, digest_of
 from cube.ports.blobs import ClusterBlobs, Secured
-from cube.worker.blobs import COPIES
 
 DEPTH_MAX = 3  # an index of indexes; nobody has been seen to go deeper
 CONFIG_BYTES_MAX = 1 << 20  # is read for the platform; real ones have some KiB

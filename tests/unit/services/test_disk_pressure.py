@@ -6,11 +6,11 @@ import msgspec
 import pytest
 
 from cube.adapters import host
+from cube.images.core.disk import DiskFloor
 from cube.model import commands as c
 from cube.model.launch import DISK_FACT, DISK_SHORT, ROOT_FACT, DriverInfo
 from cube.scheduler.why import explain
 from cube.services.disk_pressure import DiskPressure
-from cube.worker.disk import DiskFloor
 from tests.builders import World, job_spec, node_facts
 
 GIB = 1 << 30

@@ -9,16 +9,16 @@ from typing import Any
 import msgspec
 import pytest
 
-from cube.model.errors import DriverFailed
-from cube.model.images import ImagePulled, ImageSeen
-from cube.model.lifecycle import TaskState
-from cube.services.image_gc import (
+from cube.images.image_gc_loop import (
     FILE,
     LOOK_S,
     REFUSED_PAUSE_MS,
     TRIED_PER_LOOK_MAX,
     ImageGc,
 )
+from cube.model.errors import DriverFailed
+from cube.model.images import ImagePulled, ImageSeen
+from cube.model.lifecycle import TaskState
 from tests.builders import World, job_spec, node_facts
 from tests.fakes.gc_node import FULL_BYTES, GcNode
 from tests.fakes.images import SIZE_BYTES

@@ -9,14 +9,14 @@ from collections.abc import AsyncGenerator
 
 import pytest
 
-from cube.adapters.http_blobs import HttpBlobs
+from cube.images import shared_images
+from cube.images.adapters.http_blobs import HttpBlobs
+from cube.images.core.sharing import fetchers, public_name
+from cube.images.shared_images import TAG_MS, SharedImages
 from cube.model.errors import Unavailable
 from cube.model.ids import NodeId
 from cube.model.repository import digest_of
 from cube.model.sharing import Fetched, FetchRequest, Part
-from cube.services import shared_images
-from cube.services.shared_images import TAG_MS, SharedImages
-from cube.worker.sharing import fetchers, public_name
 from tests.fakes.blobs import FakeBlobs
 from tests.fakes.clock import FakeClock
 from tests.fakes.served import served

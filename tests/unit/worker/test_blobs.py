@@ -9,13 +9,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from cube.model import commands as c
-from cube.model.cluster import ClusterState
-from cube.model.ids import NodeId
-from cube.model.lifecycle import NodeStatus
-from cube.model.node_gc import DiskRoom
-from cube.model.repository import Blob
-from cube.worker.blobs import (
+from cube.images.core.blob_placement import (
     CACHED_MS,
     CACHED_SHORT_MS,
     COPIES,
@@ -31,6 +25,12 @@ from cube.worker.blobs import (
     share_of,
     upkeep,
 )
+from cube.model import commands as c
+from cube.model.cluster import ClusterState
+from cube.model.ids import NodeId
+from cube.model.lifecycle import NodeStatus
+from cube.model.node_gc import DiskRoom
+from cube.model.repository import Blob
 from tests.builders import TERM, World, node_facts
 
 NODES = [NodeId(f"node-{number}") for number in range(10)]

@@ -8,9 +8,7 @@ import pytest
 from hypothesis import settings
 from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, rule
 
-from cube.model.images import ImagePulled, ImageSeen, canonical, repository
-from cube.model.node_gc import DiskRoom, ImageVerdict
-from cube.worker.images import (
+from cube.images.core.image_gc import (
     NAMES_MAX,
     RECORDS_MAX,
     ImageMemory,
@@ -18,6 +16,8 @@ from cube.worker.images import (
     ImageSettings,
     room_wanted_bytes,
 )
+from cube.model.images import ImagePulled, ImageSeen, canonical, repository
+from cube.model.node_gc import DiskRoom, ImageVerdict
 from tests.examples import examples
 
 DAY_MS = 86_400_000

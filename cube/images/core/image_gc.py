@@ -14,10 +14,10 @@ from collections.abc import Sequence, Set
 
 import msgspec
 
+from cube.images.core.disk import CLEAR_PERCENT
 from cube.model.images import ImagePulled, ImageSeen, canonical, digest_in, repository
 from cube.model.node_gc import DiskRoom, ImageVerdict
 from cube.model.units import format_duration
-from cube.worker.disk import CLEAR_PERCENT
 
 RECORDS_MAX = 5_000  # images of one node; what is pulled beyond is never removed
 NAMES_MAX = 100  # likewise, of one image

@@ -6,6 +6,7 @@ import asyncio
 import logging
 from collections.abc import AsyncGenerator, AsyncIterator, Callable
 
+from cube.images.blob_members import BlobMembers, first_answer
 from cube.model.errors import Unavailable
 from cube.model.ids import NodeId
 from cube.ports.blob_parts import (
@@ -17,7 +18,6 @@ from cube.ports.blob_parts import (
     SourceRequest,
 )
 from cube.ports.blobs import PIECE_BYTES
-from cube.services.blob_members import BlobMembers, first_answer
 
 TRANSFERS_MAX = 64  # at once; each has some MiB in memory
 ROUNDS_MAX = 3  # through all nodes that may have the blob

@@ -15,6 +15,7 @@ from typing import Any
 import msgspec
 
 from cube.asyncutil.single_flight import SingleFlight
+from cube.images.core.sharing import fetchers, is_public, public_name, ranked_by
 from cube.model.errors import Unavailable
 from cube.model.ids import NodeId
 from cube.model.manifests import MANIFEST_BYTES_MAX, OCI_IMAGE, OCI_INDEX
@@ -23,7 +24,6 @@ from cube.model.sharing import Fetched, FetchRequest, Part
 from cube.ports.blobs import ClusterBlobs
 from cube.ports.clock import Clock
 from cube.ports.sharing import PublicRegistries, SharingPeers
-from cube.worker.sharing import fetchers, is_public, public_name, ranked_by
 
 # What a tag means: a hundred nodes that start a job ask once, and who runs it after a push has the new one.
 TAG_MS = 5_000

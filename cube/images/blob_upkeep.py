@@ -8,13 +8,20 @@ import logging
 from collections import deque
 from collections.abc import Callable, Mapping
 
+from cube.images.blob_keeper import BlobKeeper
+from cube.images.blob_members import BlobMembers
+from cube.images.core.blob_placement import (
+    COPIES,
+    RoomGauge,
+    Upkeep,
+    lacking_bytes,
+    share_of,
+    upkeep,
+)
 from cube.model.errors import Unavailable
 from cube.model.ids import NodeId
 from cube.model.node_gc import DiskRoom
 from cube.model.repository import Blob
-from cube.services.blob_keeper import BlobKeeper
-from cube.services.blob_members import BlobMembers
-from cube.worker.blobs import COPIES, RoomGauge, Upkeep, lacking_bytes, share_of, upkeep
 
 LOOK_S = 10.0
 FETCHED_AT_ONCE = 2  # what users wait for comes first

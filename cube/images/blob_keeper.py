@@ -1,11 +1,15 @@
 """The cluster's blobs, as this node has them or gets them: ports.blobs.ClusterBlobs, and what other nodes
-ask of it about them (ports.blob_parts.BlobServer). Where they lie is decided in cube.worker.blobs."""
+ask of it about them (ports.blob_parts.BlobServer). Where they lie is decided in cube.images.core.blob_placement."""
 
 from __future__ import annotations
 
 import contextlib
 from collections.abc import AsyncGenerator, AsyncIterator, Callable, Sequence
 
+from cube.images.blob_members import BlobMembers, first_answer
+from cube.images.blob_replication import BlobCopies
+from cube.images.blob_transfers import BlobTransfers, write_all
+from cube.images.core.blob_placement import Spread
 from cube.model.errors import Unavailable
 from cube.model.ids import NodeId
 from cube.model.lifecycle import NodeStatus
@@ -24,10 +28,6 @@ from cube.ports.blob_parts import (
 )
 from cube.ports.blobs import PIECE_BYTES, FoundBlob, Secured
 from cube.ports.clock import Clock
-from cube.services.blob_copies import BlobCopies
-from cube.services.blob_members import BlobMembers, first_answer
-from cube.services.blob_transfers import BlobTransfers, write_all
-from cube.worker.blobs import Spread
 
 UPLOADS_MAX = 256  # a push sends five at a time
 UPLOAD_SILENCE_MS = 3_600_000

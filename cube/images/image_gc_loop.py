@@ -1,5 +1,5 @@
 """The images that Cube pulled on this node: what is known of them is on its disk, and those that nothing
-has used for long go while the engine's disk is too full. What decides is cube.worker.images."""
+has used for long go while the engine's disk is too full. What decides is cube.images.core.image_gc."""
 
 from __future__ import annotations
 
@@ -10,6 +10,12 @@ from functools import partial
 
 import msgspec
 
+from cube.images.core.image_gc import (
+    ImageMemory,
+    ImageRecord,
+    ImageSettings,
+    room_wanted_bytes,
+)
 from cube.model.cluster import ClusterState
 from cube.model.errors import DriverFailed, Unavailable
 from cube.model.ids import NodeId
@@ -20,12 +26,6 @@ from cube.ports.clock import Clock
 from cube.ports.disk import Disk
 from cube.ports.driver import Driver
 from cube.ports.images import ImageStore
-from cube.worker.images import (
-    ImageMemory,
-    ImageRecord,
-    ImageSettings,
-    room_wanted_bytes,
-)
 
 FILE = "images.json"
 LOOK_S = 60.0  # a use that begins and ends within it is not seen; a day is the measure

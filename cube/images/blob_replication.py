@@ -6,14 +6,14 @@ import asyncio
 from collections.abc import Sequence
 
 from cube.asyncutil.single_flight import SingleFlight
+from cube.images.blob_members import BlobMembers
+from cube.images.core.blob_placement import COPIES, ranked, responding
 from cube.model.errors import Unavailable
 from cube.model.ids import NodeId
 from cube.model.lifecycle import NodeStatus
 from cube.model.repository import Blob
 from cube.ports.blob_parts import BlobPeers, BlobStore, Holding, HoldRequest
 from cube.ports.blobs import Secured
-from cube.services.blob_members import BlobMembers
-from cube.worker.blobs import COPIES, ranked, responding
 
 SENT_AT_ONCE = 4  # blobs; one fills most networks, and small ones wait for answers
 TRIED_MAX = 8  # nodes for one blob: each may cost seconds of silence

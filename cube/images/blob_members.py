@@ -6,11 +6,11 @@ import asyncio
 from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
 from typing import TypeVar
 
+from cube.images.core.blob_placement import COPIES, needed, places, ranked, responding
 from cube.model.cluster import ClusterState
 from cube.model.derived import Derived
 from cube.model.errors import Unavailable
 from cube.model.ids import NodeId
-from cube.worker.blobs import COPIES, needed, places, ranked, responding
 
 ASKED_AT_ONCE = 8  # once the holders have said no
 T = TypeVar("T")
