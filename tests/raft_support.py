@@ -10,9 +10,9 @@ from typing import Protocol
 
 import msgspec
 
-from cube.adapters.system_clock import SystemClock
 from cube.cluster.log_follower import LogFollower
 from cube.cluster.state_feed import StateFeed
+from cube.host.system_clock import SystemClock
 from cube.model.errors import OutcomeUnknown, Unavailable
 from cube.model.ids import NodeId
 from cube.ports.cluster import LogRequest

@@ -11,7 +11,6 @@ import logging
 from collections.abc import Callable
 from contextlib import AsyncExitStack
 
-from cube.adapters import entropy
 from cube.agent.base import Base
 from cube.agent.beating import standing
 from cube.agent.diagnosis import diagnose
@@ -25,6 +24,7 @@ from cube.agent.listening import ApiServer
 from cube.agent.measuring import Measuring
 from cube.agent.network import NodeNetworking
 from cube.agent.node import Loops, Node
+from cube.agent.peers import PeerDesk
 from cube.agent.real import RealOutside, make_access, make_log, make_outside
 from cube.agent.registry import RegistryPort
 from cube.agent.reloading import adopted
@@ -36,11 +36,11 @@ from cube.api.app import make_app
 from cube.api.call import Api, ApiSettings
 from cube.cluster.adapters.http_peers import HttpPeers
 from cube.config import Config
+from cube.host import entropy
 from cube.model.ids import ClusterId
 from cube.model.trust import JoinToken
 from cube.ports.driver import Driver
 from cube.raft.log import PySyncObjLog
-from cube.services.peers import PeerDesk
 from cube.trust.joining.record import NodeRecord
 
 _log = logging.getLogger(__name__)

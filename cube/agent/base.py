@@ -7,19 +7,19 @@ import socket
 from pathlib import Path
 
 import cube
-from cube.adapters import entropy
-from cube.adapters.file_disk import FileDisk
-from cube.adapters.system_clock import SystemClock
+from cube.agent.cluster_view import ClusterView
 from cube.agent.trust import NodeTrust
 from cube.cluster.cluster_clock import ClusterClock
 from cube.cluster.readiness import Readiness
 from cube.cluster.state_feed import StateFeed
 from cube.config import Config
+from cube.host import entropy
+from cube.host.file_disk import FileDisk
+from cube.host.system_clock import SystemClock
 from cube.model.addresses import join_address
 from cube.model.cluster import ClusterState
 from cube.model.ids import NodeId
 from cube.ports.cluster import JoinRequest
-from cube.services.cluster_view import ClusterView
 from cube.trust.adapters.envelope import open_envelope, seal_envelope
 from cube.trust.joining.keyring import Keyring
 from cube.trust.joining.record import NodeRecord, Records

@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 from typing import Protocol
 
-from cube.adapters.service_manager import ServiceManager
+from cube.host.service_manager import ServiceManager
 from cube.ports.cluster import Cluster, not_ready
 
 LOOK_S = 1.0

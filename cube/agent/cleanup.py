@@ -6,13 +6,13 @@ import asyncio
 import contextlib
 from pathlib import Path
 
-from cube.adapters.file_disk import FileDisk
-from cube.adapters.system_clock import SystemClock
-from cube.adapters.trees import remove_tree
 from cube.agent.drivers import TASKS_DIRECTORY, make_drivers
 from cube.config import Config
 from cube.drivers.docker.driver import DockerDriver
 from cube.drivers.process.driver import ProcessDriver
+from cube.host.file_disk import FileDisk
+from cube.host.system_clock import SystemClock
+from cube.host.trees import remove_tree
 from cube.model.errors import DriverFailed
 from cube.model.ids import ClusterId
 from cube.model.launch import Observation, RunState

@@ -7,8 +7,8 @@ from codecs import BOM_UTF8
 from collections.abc import Callable, Sequence
 from functools import partial
 
-from cube.adapters import entropy
 from cube.agent.base import Base
+from cube.host import entropy
 from cube.model.errors import BadConfig, ConfigError, Unavailable
 from cube.model.ids import ClusterId
 from cube.model.trust import (

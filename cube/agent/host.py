@@ -5,19 +5,19 @@ from __future__ import annotations
 from collections.abc import Mapping
 
 import cube
-from cube.adapters import host
 from cube.agent.base import Base
 from cube.agent.images import NodeImages
 from cube.agent.network import NodeNetworking
 from cube.cluster.state_repair import StateRepair
 from cube.config import Config
+from cube.host import machine
 from cube.model.cluster import NodeFacts
 from cube.model.launch import DriverInfo
 from cube.model.levels import LEVEL
 from cube.model.node_gc import DiskRoom
 from cube.model.resources import Resources
 from cube.ports.cluster import MemberStats
-from cube.services.disk_pressure import DiskPressure
+from cube.worker.disk_pressure import DiskPressure
 
 
 class NodeHost:
@@ -33,7 +33,7 @@ class NodeHost:
         self._images = images
         self._states = states
         free_min = base.config.gc.disk_free_min_bytes
-        self._disk_watch = DiskPressure(str(base.data_dir), free_min, host.disk_free_bytes)
+        self._disk_watch = DiskPressure(str(base.data_dir), free_min, machine.disk_free_bytes)
         self.judge = self._disk_watch.judge
         self.look = networking.look
         self._capacity = detect_capacity(base)
@@ -53,7 +53,7 @@ class NodeHost:
             version=cube.__version__,
             capacity=self._capacity,
             labels=base.config.node.labels,
-            attributes=host.attributes() | self._states.attributes(),
+            attributes=machine.attributes() | self._states.attributes(),
             drivers=dict(drivers),
             port_first=bind.port_first,
             port_last=bind.port_last,
@@ -65,15 +65,15 @@ class NodeHost:
         )
 
     def measure(self) -> MemberStats:
-        return host.stats(self._base.data_dir)
+        return machine.stats(self._base.data_dir)
 
     def disk_room(self, path: str) -> DiskRoom | None:
-        return host.disk_room(path)
+        return machine.disk_room(path)
 
 
 def detect_capacity(base: Base) -> Resources:
     """What is there, unless configured otherwise, less what is kept for the host."""
-    found, node = host.capacity(base.data_dir), base.config.node
+    found, node = machine.capacity(base.data_dir), base.config.node
     whole = Resources(
         node.cpu_milli or found.cpu_milli,
         node.memory_bytes or found.memory_bytes,

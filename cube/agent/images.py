@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from functools import partial
 
-from cube.adapters import entropy, host
 from cube.agent.base import Base
 from cube.config import Config
+from cube.host import entropy, machine
 from cube.images.adapters.blob_store import FileBlobs
 from cube.images.adapters.http_blobs import CONNECTIONS_MAX, HttpBlobs
 from cube.images.adapters.upstream_registry import UpstreamRegistries
@@ -25,7 +25,7 @@ class NodeImages:
     def __init__(self, base: Base) -> None:
         config, trust = base.config, base.trust
         directory = base.data_dir / DIRECTORY
-        self._store = FileBlobs(directory, config.gc.disk_free_min_bytes, host.disk_free_bytes)
+        self._store = FileBlobs(directory, config.gc.disk_free_min_bytes, machine.disk_free_bytes)
         if config.insecure:
             self._peers = HttpBlobs()
         else:
@@ -36,7 +36,7 @@ class NodeImages:
             self.blobs,
             members,
             RoomGauge(config.images.disk_percent),
-            lambda: host.disk_room(str(directory)),
+            lambda: machine.disk_room(str(directory)),
             base.feed.caught_up.is_set,
             base.clock.monotonic_ms,
             on_full=base.facts_changed.set,

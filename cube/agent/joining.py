@@ -9,7 +9,6 @@ from collections.abc import Callable
 
 import msgspec
 
-from cube.adapters import entropy
 from cube.agent.base import Base
 from cube.agent.ending import Ended, copied
 from cube.agent.first_certificate import FirstCertificate
@@ -17,6 +16,7 @@ from cube.agent.recovery import RAFT, replayed
 from cube.agent.trust import check_cluster
 from cube.cluster.proposer import Proposer
 from cube.config import Config
+from cube.host import entropy
 from cube.model.addresses import join_address, split_address
 from cube.model.cluster import ClusterSettings, ClusterState
 from cube.model.commands import Body, InitCluster

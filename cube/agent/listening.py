@@ -13,12 +13,12 @@ from asyncio import sslproto
 
 from aiohttp import web
 
-from cube.adapters import descriptors
-from cube.adapters.accepting import Acceptor
 from cube.agent.garbage import give_back_memory
 from cube.api.connection_guard import HEADER_S, ConnectionGuard
 from cube.api.connection_limits import ConnectionLimits, bounds_of
 from cube.config.settings import BindSection
+from cube.host import descriptors
+from cube.host.accepting import Acceptor
 from cube.model.addresses import is_loopback, is_unspecified, join_address, split_address
 from cube.model.errors import Unavailable
 from cube.model.log_throttle import LogThrottle

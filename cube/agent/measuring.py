@@ -13,7 +13,7 @@ from cube.model.commands import ReportTasks
 from cube.model.ids import NodeId
 from cube.ports.clock import Clock
 from cube.ports.log import LogStatus
-from cube.services.exec_audit import ExecAudit
+from cube.worker.exec_audit import ExecAudit
 
 
 class Measuring:

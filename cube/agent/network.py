@@ -9,7 +9,6 @@ from collections.abc import Callable, Mapping
 
 import msgspec
 
-from cube.adapters.held_ports import HeldPorts
 from cube.agent.base import Base
 from cube.agent.node import Loops, Node
 from cube.agent.sites import NodeSites
@@ -28,7 +27,8 @@ from cube.network.core.host_interface import Network
 from cube.network.network_loop import NetworkLoop
 from cube.network.path_probes import PathProbes
 from cube.network.resolver import Resolver
-from cube.services.launch_networks import LaunchNetworks
+from cube.worker.adapters.held_ports import HeldPorts
+from cube.worker.launch_networks import LaunchNetworks
 
 ENGINE_SOCKET = "unix:///var/run/docker.sock"  # where an engine listens that was told nothing
 INSPECTIONS_MAX = 5  # of up to 20 s each, before the node goes on without the network

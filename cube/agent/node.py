@@ -31,6 +31,8 @@ from cube.cluster.readiness import Readiness
 from cube.cluster.silent_voters import without_quorum
 from cube.config import Config
 from cube.gossip.swim import Swim
+from cube.manager.leader_loop import LeaderLoop
+from cube.manager.voter_loop import VoterLoop
 from cube.model.cluster import ClusterState, NodeFacts
 from cube.model.cluster import Node as ClusterNode
 from cube.model.errors import Unavailable
@@ -40,18 +42,16 @@ from cube.model.lifecycle import GossipStatus
 from cube.ports.cluster import JoinRequest, MemberStats, MemberView
 from cube.ports.log import RaftRole
 from cube.scheduler.liveness import Liveness
-from cube.services.driver_facts import DriverFacts
-from cube.services.leader_loop import LeaderLoop
-from cube.services.lease_keeper import LeaseKeeper
-from cube.services.local_tasks import DriverTasks
-from cube.services.orphans import Orphans
-from cube.services.voter_loop import VoterLoop
-from cube.services.worker_loop import WorkerLoop
 from cube.trust.joining.join import find_others
 from cube.trust.joining.record import NodeRecord
 from cube.trust.joining.registration import Registration
-from cube.worker.machine import Worker
-from cube.worker.settings import WorkerSettings
+from cube.worker.core.machine import Worker
+from cube.worker.core.settings import WorkerSettings
+from cube.worker.driver_facts import DriverFacts
+from cube.worker.lease_keeper import LeaseKeeper
+from cube.worker.local_tasks import DriverTasks
+from cube.worker.orphans import Orphans
+from cube.worker.worker_loop import WorkerLoop
 
 CATCH_UP_MS = 2_000  # one barrier; asked again until it comes back
 SILENCE_MS = 5_000  # voters that this node has not heard of by then do not respond
@@ -67,7 +67,7 @@ async def _nothing() -> None:
 
 
 class Node:
-    """What the API sees of it is cube.services.cluster_view."""
+    """What the API sees of it is cube.agent.cluster_view."""
 
     def __init__(
         self,

@@ -15,9 +15,9 @@ from cube.model.node_gc import DiskRoom
 from cube.ports.clock import Clock
 from cube.ports.disk import Disk
 from cube.ports.driver import Driver
-from cube.services.driver_facts import DriverFacts
-from cube.services.node_gc import GarbageCollector
-from cube.services.output_gc import OutputGc
+from cube.worker.driver_facts import DriverFacts
+from cube.worker.node_gc import GarbageCollector
+from cube.worker.output_gc import OutputGc
 
 
 def make_node_gc(

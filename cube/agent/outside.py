@@ -25,8 +25,8 @@ from cube.ports.host_ports import HostPorts
 from cube.ports.log import Log
 from cube.ports.prober import Prober
 from cube.ports.remote import RemoteNodes
-from cube.services.launch_networks import LaunchNetworks
 from cube.trust.stored_values import StoredValues
+from cube.worker.launch_networks import LaunchNetworks
 
 
 class Host(Protocol):

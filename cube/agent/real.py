@@ -10,8 +10,6 @@ from collections.abc import Mapping
 from dataclasses import dataclass
 from pathlib import Path
 
-from cube.adapters import entropy
-from cube.adapters.prober import SocketProber
 from cube.agent.base import Base
 from cube.agent.ending import end_with_log
 from cube.agent.host import NodeHost
@@ -24,6 +22,7 @@ from cube.cluster.leader_clock import LeaderClock
 from cube.cluster.member_addresses import MemberAddresses
 from cube.drivers.process.lease import FILE as LEASE_FILE
 from cube.drivers.process.lease import read_lease, write_lease
+from cube.host import entropy
 from cube.model.addresses import join_address
 from cube.model.ids import ClusterId
 from cube.ports.driver import Driver
@@ -33,6 +32,7 @@ from cube.raft.settings import RaftSettings
 from cube.trust.adapters.gossip_seal import AesSeal
 from cube.trust.adapters.tickets import Ed25519Tickets
 from cube.trust.joining.record import NodeRecord
+from cube.worker.adapters.prober import SocketProber
 
 
 def make_access(base: Base) -> Access:

@@ -13,10 +13,10 @@ from pathlib import Path
 
 import msgspec
 
-from cube.adapters import entropy
-from cube.adapters.file_disk import FileDisk
-from cube.adapters.system_clock import SystemClock
 from cube.cluster.state_feed import StateFeed
+from cube.host import entropy
+from cube.host.file_disk import FileDisk
+from cube.host.system_clock import SystemClock
 from cube.model.addresses import join_address, split_address
 from cube.model.cluster import ClusterState, Node
 from cube.model.codec import decode_command, encode_command

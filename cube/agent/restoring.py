@@ -10,9 +10,6 @@ from typing import BinaryIO
 
 import msgspec
 
-from cube.adapters import entropy
-from cube.adapters.file_disk import FileDisk, sync_path, write_atomically
-from cube.adapters.system_clock import SystemClock
 from cube.agent.drivers import TASKS_DIRECTORY
 from cube.agent.recovery import RAFT, free_path, make_order, now_text
 from cube.cluster.adapters.backup_files import (
@@ -22,6 +19,9 @@ from cube.cluster.adapters.backup_files import (
     read_head,
     read_state,
 )
+from cube.host import entropy
+from cube.host.file_disk import FileDisk, sync_path, write_atomically
+from cube.host.system_clock import SystemClock
 from cube.model.cluster import ClusterState
 from cube.model.commands import Body, CreateToken
 from cube.model.errors import BadPacket, TooOld

@@ -12,12 +12,9 @@ import sys
 from collections.abc import Mapping
 from pathlib import Path
 
-from cube.adapters.descriptors import raise_limit
-from cube.adapters.host_ending import is_host_ending
-from cube.adapters.oom_score import protect_agent
-from cube.adapters.service_manager import ServiceManager
 from cube.agent.agent import Agent
 from cube.agent.beating import beat
+from cube.agent.cluster_view import ClusterView
 from cube.agent.diagnosis import keep_recent_log
 from cube.agent.drivers import TASKS_DIRECTORY, told_of_processes
 from cube.agent.ending import EXIT_FAILED, EXIT_TOO_OLD, EXIT_USAGE, Ended
@@ -31,13 +28,16 @@ from cube.asyncutil.switch_interval import use_short_switch_interval
 from cube.cluster.planned_restart import announce_restart
 from cube.config import Config, load
 from cube.config.settings import HTTP_PORT
+from cube.host.descriptors import raise_limit
+from cube.host.oom_score import protect_agent
+from cube.host.service_manager import ServiceManager
+from cube.host.shutdown import is_host_ending
 from cube.model.addresses import is_loopback, join_address
 from cube.model.errors import BadConfig, BadPacket, TooOld, Unavailable
 from cube.model.jointokens import join_command
 from cube.model.places import OPERATOR_TOKEN_FILE, default_data_dir
 from cube.model.rootless import WITHOUT_ROOT
 from cube.model.trust import format_join_token
-from cube.services.cluster_view import ClusterView
 from cube.trust.joining.record import RECORD
 
 JOIN_TOKEN_VARIABLES = ("CUBE_JOIN_TOKEN", "CUBE_AUTH_JOIN_TOKEN")

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from collections.abc import Callable
 
-from cube.adapters import entropy
 from cube.agent.base import Base
 from cube.agent.node import Loops, Node
+from cube.host import entropy
 from cube.model.stored import CERT
 from cube.ports.cluster import SealSecret
 from cube.sites.adapters.acme.authority import AcmeAuthority

@@ -5,12 +5,12 @@ from __future__ import annotations
 import functools
 
 import cube
-from cube.adapters.file_disk import write_atomically
 from cube.agent.base import Base
 from cube.agent.node import Node
 from cube.api.handlers.raft_snapshot import encoded
 from cube.cluster.state_digests import StateDigests
 from cube.cluster.state_repair import StateRepair, Surroundings
+from cube.host.file_disk import write_atomically
 from cube.model.cluster import ClusterState
 from cube.model.errors import Unavailable
 from cube.model.savedstate import encode_head

@@ -12,14 +12,14 @@ from pathlib import Path
 import msgspec
 from aiohttp import web
 
-from cube.adapters import entropy
-from cube.adapters.file_disk import FileDisk
 from cube.agent.ending import EXIT_FOREIGN_DATA, Ended
 from cube.api.lookup import NodesAt
 from cube.api.node_connector import NodeConnector
 from cube.cluster.cluster_clock import ClusterClock
 from cube.cluster.state_feed import StateFeed
 from cube.config import Config
+from cube.host import entropy
+from cube.host.file_disk import FileDisk
 from cube.model.errors import BadPacket, Unavailable
 from cube.model.ids import ClusterId, NodeId
 from cube.model.rotation import NO_KEY_FACTS, NodeKeyFacts

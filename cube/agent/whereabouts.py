@@ -13,9 +13,9 @@ from typing import Protocol
 
 import msgspec
 
-from cube.adapters.host import own_addresses
 from cube.config import Config
 from cube.config.settings import LOOPBACK
+from cube.host.machine import own_addresses
 from cube.model.addresses import is_loopback, is_unspecified, split_address
 from cube.model.errors import BadConfig, ConfigError
 from cube.trust.joining.record import RECORD, NodeRecord

@@ -1,6 +1,6 @@
 """Identities. All are text: an id is only ever compared, shown and looked up.
 
-Sources of the values: adapters make random ones (cube.adapters.entropy); apply derives a task's id
+Sources of the values: adapters make random ones (cube.host.entropy); apply derives a task's id
 from its plan's seed, so that every replica derives the same.
 """
 

@@ -73,7 +73,7 @@ class Task(msgspec.Struct, frozen=True, kw_only=True, gc=False):
     exit_code: int | None = None  # writer: node
     oom_killed: bool = False  # writer: node
     # Processes of a running attempt that the kernel killed for want of memory; 0 again once that is long
-    # ago (cube.worker.kills). Writer: node.
+    # ago (cube.worker.core.kills). Writer: node.
     oom_kills: int = 0
     reason: str = ""  # writer: node; a short code
     message: str = ""  # writer: node; a sentence

@@ -8,7 +8,7 @@ from pathlib import Path
 
 import msgspec
 
-from cube.adapters.file_disk import write_atomically
+from cube.host.file_disk import write_atomically
 from cube.model.errors import BadConfig, BadPacket, ConfigError, Unavailable
 from cube.raft.commands import KIND_MEMBERS, decode_members, kind_of
 from cube.raft.configuration import Configuration

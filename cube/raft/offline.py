@@ -17,7 +17,7 @@ from pathlib import Path
 
 import msgspec
 
-from cube.adapters.file_disk import sync_path, write_atomically
+from cube.host.file_disk import sync_path, write_atomically
 from cube.model.errors import BadPacket
 from cube.raft.commands import (
     KIND_DATA,

@@ -2,7 +2,7 @@
 
 Each is a command as a user or an operator would give it, found by asking the filters of what stands in
 the way where. Whether it does place the tasks is not said here: that takes the whole scheduler, on a
-fork of the state (cube.services.suggestions).
+fork of the state (cube.manager.suggestions).
 """
 
 from __future__ import annotations

@@ -1,7 +1,7 @@
 """`cube why`: for each slot that is not as wanted, every cause; for each node, every obstacle.
 
 Works on any node from its own state: no mirror, no numpy. It says what reconcile and the filters say,
-because it asks them. What would help is found by trying (cube.services.suggestions). The parts: why_empty
+because it asks them. What would help is found by trying (cube.manager.suggestions). The parts: why_empty
 (slots without a task), why_running (slots with one), why_network (tasks that others do not reach).
 """
 

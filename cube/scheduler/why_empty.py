@@ -50,7 +50,7 @@ def unplaced(view: GroupView, request: PlacementRequest) -> Explanation:
         return view.make(slots, ExplanationKind.WAITING, summary, reasons=reasons, nodes=explained)
     cause = "; ".join([*homes, tally(explained)])
     summary = f"{count} cannot be placed: {cause}{after}"
-    # What else would help is found by trying: cube.services.suggestions.
+    # What else would help is found by trying: cube.manager.suggestions.
     hints = () if failure is None else of_refusal(failure.code, view.name) or ()
     return view.make(
         slots, ExplanationKind.UNPLACED, summary, reasons=reasons, nodes=explained, hints=hints

@@ -19,14 +19,14 @@ from typing import Any
 if __name__ == "__main__":
     sys.path.insert(0, str(Path(__file__).resolve().parents[2]))
 
-from cube.adapters.file_disk import FileDisk
-from cube.adapters.held_ports import HeldPorts
+from cube.host.file_disk import FileDisk
 from cube.model import commands as c
 from cube.model.network import NetworkSettings, Transport
 from cube.network.adapters.linux.network import LinuxNetwork
 from cube.network.adapters.name_server import AsyncNameServer
 from cube.network.network_loop import NetworkLoop
 from cube.network.resolver import Resolver
+from cube.worker.adapters.held_ports import HeldPorts
 from tests.builders import job
 from tests.fakes.mesh_cluster import RANGE, MeshCluster, container, mesh_facts
 

@@ -20,13 +20,13 @@ import aiohttp
 import psutil
 from bench_raft import MemberTls
 
-from cube.adapters import entropy
-from cube.adapters.system_clock import SystemClock
 from cube.agent.garbage import keep_collections_short
 from cube.asyncutil.switch_interval import use_short_switch_interval
 from cube.cluster.leader_clock import LeaderClock
 from cube.cluster.proposer import Proposer
 from cube.cluster.state_feed import StateFeed
+from cube.host import entropy
+from cube.host.system_clock import SystemClock
 from cube.model import commands as c
 from cube.model.errors import OutcomeUnknown, Unavailable
 from cube.model.events import TaskEvent

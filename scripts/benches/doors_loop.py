@@ -15,13 +15,13 @@ from typing import Any
 
 from cube.agent.garbage import keep_collections_short
 from cube.asyncutil.switch_interval import use_short_switch_interval
+from cube.manager.dry_run import Foreseeable, dry_run
+from cube.manager.suggestions import why
 from cube.model import commands as c
 from cube.model.cluster import ClusterState
 from cube.model.dryrun import DryRun
 from cube.model.explain import Explanation
 from cube.model.resources import Resources
-from cube.services.dry_run import Foreseeable, dry_run
-from cube.services.suggestions import why
 from tests.builders import GIB, World, facts, group, job
 from tests.fakes.cluster import FakeCluster
 from tests.fakes.scheduler_cluster import Cluster

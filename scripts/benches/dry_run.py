@@ -15,14 +15,14 @@ from collections.abc import Callable
 from typing import Any
 
 from cube.agent.garbage import keep_collections_short
+from cube.manager.dry_run import dry_run
+from cube.manager.suggestions import why
 from cube.model import commands as c
 from cube.model.cluster import ClusterState
 from cube.model.ids import JobId
 from cube.model.lifecycle import NodeStatus
 from cube.model.resources import Resources
 from cube.model.spec import JobSpec, Placement
-from cube.services.dry_run import dry_run
-from cube.services.suggestions import why
 from tests.builders import GIB, facts, group, job
 from tests.fakes.scheduler_cluster import Cluster
 

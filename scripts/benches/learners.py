@@ -23,13 +23,13 @@ import immutables
 import msgspec
 from aiohttp import web
 
-from cube.adapters.system_clock import SystemClock
 from cube.api.app import make_app
 from cube.api.call import Api
 from cube.cluster.adapters.http_peers import HttpPeers
 from cube.cluster.heartbeats import Heartbeats, Leases
 from cube.cluster.log_follower import LogFollower
 from cube.cluster.state_feed import StateFeed
+from cube.host.system_clock import SystemClock
 from cube.model.cluster import Node
 from cube.model.ids import NodeId
 from cube.ports.cluster import LogRequest

@@ -40,13 +40,17 @@ from aiohttp import web
 from bench_raft import Authority
 from benches._voters import TIMEOUT_MS, Member
 
-from cube.adapters import entropy
+from cube.agent.cluster_view import ClusterView
 from cube.agent.garbage import keep_collections_short
 from cube.api.app import make_app
 from cube.api.call import Api
 from cube.asyncutil.switch_interval import use_short_switch_interval
 from cube.cluster.readiness import Readiness
 from cube.cluster.state_feed import AppliedEntry, StateFeed
+from cube.host import entropy
+from cube.manager import leader_loop as loops
+from cube.manager.leader_loop import LeaderLoop
+from cube.manager.voter_loop import VoterLoop
 from cube.model import commands as c
 from cube.model.cluster import ClusterState
 from cube.model.deployment import DeploymentStatus
@@ -59,10 +63,6 @@ from cube.ports.log import RaftRole
 from cube.scheduler.liveness import Liveness, Verdict
 from cube.scheduler.plan import Scheduler
 from cube.scheduler.plan_draft import Plan
-from cube.services import leader_loop as loops
-from cube.services.cluster_view import ClusterView
-from cube.services.leader_loop import LeaderLoop
-from cube.services.voter_loop import VoterLoop
 from tests.builders import GIB, World, facts, group, job
 from tests.fakes.cluster import FakePeers
 from tests.fakes.keys import stored_values

@@ -14,10 +14,10 @@ import docker
 import docker.errors
 import msgspec
 
-from cube.adapters.system_clock import SystemClock
 from cube.drivers.docker import networks
 from cube.drivers.docker.driver import DockerDriver, DockerSettings
 from cube.drivers.docker.engine import transport
+from cube.host.system_clock import SystemClock
 from cube.model.ids import ClusterId, NodeId, TaskId
 from cube.model.launch import Launch, Observation
 from cube.model.spec import DockerOptions

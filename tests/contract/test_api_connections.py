@@ -13,14 +13,14 @@ from collections.abc import AsyncIterator
 import aiohttp
 import pytest
 
-from cube.adapters import accepting, descriptors
-from cube.adapters.accepting import Acceptor
 from cube.agent.listening import ApiServer
 from cube.api import connection_guard, unreadable
 from cube.api.app import make_app
 from cube.api.auth import Access
 from cube.api.call import Api
 from cube.config.settings import BindSection
+from cube.host import accepting, descriptors
+from cube.host.accepting import Acceptor
 from cube.model import commands as c
 from cube.model.log_throttle import LogThrottle
 from cube.model.trust import TokenRole, secret_hash

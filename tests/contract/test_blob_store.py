@@ -14,7 +14,7 @@ from pathlib import Path
 
 import pytest
 
-from cube.adapters.host import disk_free_bytes
+from cube.host.machine import disk_free_bytes
 from cube.images.adapters import blob_store
 from cube.images.adapters.blob_store import ARRIVING, DAMAGED, FileBlobs
 from cube.ports.blob_parts import DiskFailed

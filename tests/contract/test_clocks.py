@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import time
 
-from cube.adapters import entropy
-from cube.adapters.system_clock import SystemClock
+from cube.host import entropy
+from cube.host.system_clock import SystemClock
 
 
 def test_the_wall_clock_is_ms_since_the_epoch() -> None:

@@ -10,9 +10,9 @@ from pathlib import Path
 
 import pytest
 
-from cube.adapters.system_clock import SystemClock
 from cube.drivers.docker.driver import DockerDriver, DockerSettings
 from cube.drivers.docker.engine.engine import LOGS_MAX
+from cube.host.system_clock import SystemClock
 from cube.model.errors import DriverFailed
 from cube.model.ids import ClusterId, NodeId
 from cube.model.launch import Launch, Observation, RunState

@@ -14,13 +14,13 @@ from pathlib import Path
 import psutil
 import pytest
 
-from cube.adapters.system_clock import SystemClock
 from cube.drivers.docker import driver as docker_driver
 from cube.drivers.docker.driver import DockerDriver, DockerSettings
+from cube.host.system_clock import SystemClock
 from cube.model.errors import DriverFailed
 from cube.model.ids import ClusterId, NodeId
 from cube.model.launch import RunState
-from cube.worker.endings import cause_of
+from cube.worker.core.endings import cause_of
 from tests.contract.docker_rig import WAITS, DockerRig, run, shell
 from tests.contract.driver_cases import ended, new_task_id, until
 from tests.contract.private_engine import PrivateEngine, private_engine

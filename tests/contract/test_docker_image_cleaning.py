@@ -9,10 +9,10 @@ from pathlib import Path
 import msgspec
 import pytest
 
-from cube.adapters import host
-from cube.adapters.file_disk import FileDisk
-from cube.adapters.system_clock import SystemClock
 from cube.drivers.docker.driver import DockerDriver
+from cube.host import machine
+from cube.host.file_disk import FileDisk
+from cube.host.system_clock import SystemClock
 from cube.images.core.image_gc import ImageSettings
 from cube.images.image_gc_loop import ImageGc
 from tests.builders import World
@@ -37,7 +37,7 @@ def keeper_of(rig: DockerRig, engine: PrivateEngine, disk: FileDisk) -> ImageGc:
         lambda: True,
         {"docker": rig.driver},
         lambda _: str(engine.home / "data"),
-        host.disk_room,
+        machine.disk_room,
         ImageSettings(unused_for_ms=0, disk_percent=FULL_PERCENT, free_min_bytes=0),
     )
 
@@ -76,7 +76,7 @@ async def test_unused_images_go_until_the_disk_has_room_and_no_others(tmp_path: 
             # The agent is killed, and the next one knows what it pulled.
             await rig.restart()
             keeper = keeper_of(rig, engine, disk)
-            room = host.disk_room(str(engine.home / "data"))
+            room = machine.disk_room(str(engine.home / "data"))
             assert room is not None
             wanted_bytes = room.total_bytes * (100 - FULL_PERCENT) // 100
             filler = engine.home / "data" / "filler"
@@ -85,7 +85,7 @@ async def test_unused_images_go_until_the_disk_has_room_and_no_others(tmp_path: 
             assert await keeper.look() == 2
             assert names_here(rig) >= {used, by_hand, unused[2]}
             assert names_here(rig).isdisjoint(unused[:2])
-            after = host.disk_room(str(engine.home / "data"))
+            after = machine.disk_room(str(engine.home / "data"))
             assert after is not None and after.free_bytes >= wanted_bytes
             filler.write_bytes(b"")
             assert await keeper.look() == 0

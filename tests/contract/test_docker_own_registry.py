@@ -14,9 +14,9 @@ import docker.errors
 import msgspec
 import pytest
 
-from cube.adapters.system_clock import SystemClock
 from cube.drivers.docker.driver import DockerDriver
 from cube.drivers.docker.engine.settings import OwnRegistry
+from cube.host.system_clock import SystemClock
 from cube.model.errors import DriverFailed
 from cube.model.images import ImagePulled
 from cube.model.launch import Launch

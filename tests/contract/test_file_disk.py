@@ -12,8 +12,8 @@ from pathlib import Path
 
 import pytest
 
-from cube.adapters import file_disk
-from cube.adapters.file_disk import FileDisk
+from cube.host import file_disk
+from cube.host.file_disk import FileDisk
 from cube.model.errors import Unavailable
 from cube.ports.disk import Disk
 from tests.fakes.disk import FakeDisk
@@ -174,7 +174,7 @@ def test_one_agent_holds_the_directory(place: Path) -> None:
 HOLDER = """
     import subprocess, sys
     from pathlib import Path
-    from cube.adapters.file_disk import FileDisk
+    from cube.host.file_disk import FileDisk
     disk = FileDisk(Path(sys.argv[1]))
     child = subprocess.Popen(["sleep", "60"], stdin=subprocess.DEVNULL, stdout=subprocess.DEVNULL)
     print(child.pid, flush=True)

@@ -14,7 +14,6 @@ from collections.abc import AsyncIterator, Callable
 import psutil
 import pytest
 
-from cube.adapters.system_clock import SystemClock
 from cube.cluster.adapters.udp import UdpDatagrams
 from cube.cluster.gossip_loop import GossipLoop
 from cube.gossip.effects import MemberChanged
@@ -22,6 +21,7 @@ from cube.gossip.member import MemberState
 from cube.gossip.packets import Ping, encode
 from cube.gossip.settings import GossipSettings
 from cube.gossip.swim import Swim
+from cube.host.system_clock import SystemClock
 from cube.model.ids import ClusterId, NodeId
 from cube.trust.adapters.gossip_seal import AesSeal
 from tests.fakes.disk import FakeDisk

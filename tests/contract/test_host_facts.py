@@ -6,8 +6,9 @@ from pathlib import Path
 
 import pytest
 
-from cube.adapters import host, host_ending
-from cube.adapters.host_ending import is_host_ending
+from cube.host import machine as host
+from cube.host import shutdown
+from cube.host.shutdown import is_host_ending
 from cube.model import commands as c
 from cube.model.spec import Constraint, Operator, Placement
 from cube.scheduler.attributes import attribute
@@ -68,7 +69,7 @@ async def test_a_host_that_shuts_down_says_so(
     systemctl = tmp_path / "systemctl"
     systemctl.write_text(f"#!/bin/sh\n[ $1 = is-system-running ] && exec sh -c '{answer}'\n")
     systemctl.chmod(0o755)
-    monkeypatch.setattr(host_ending, "ANSWER_S", 0.3 if "sleep" in answer else 30.0)
+    monkeypatch.setattr(shutdown, "ANSWER_S", 0.3 if "sleep" in answer else 30.0)
     assert await is_host_ending(str(systemctl), tmp_path) is is_ending
 
 

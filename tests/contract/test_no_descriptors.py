@@ -10,16 +10,16 @@ from pathlib import Path
 
 import pytest
 
-from cube.adapters import descriptors, host
-from cube.adapters.host_ports import port_free
-from cube.adapters.prober import SocketProber
 from cube.drivers.process.host import start_time
 from cube.drivers.process.processes import is_process
 from cube.drivers.process.settings import ProcessSettings
+from cube.host import descriptors, machine
 from cube.model.errors import DriverFailed, Unavailable
 from cube.model.ids import NodeId
 from cube.model.launch import RunState
 from cube.model.spec import Protocol
+from cube.worker.adapters.host_ports import port_free
+from cube.worker.adapters.prober import SocketProber
 from tests.contract.driver_cases import ended, new_task_id, until
 from tests.contract.process_rig import ProcessRig, process_rig
 from tests.contract.test_process_driver_launch import output_of
@@ -40,7 +40,7 @@ async def rig(tmp_path: Path) -> AsyncIterator[ProcessRig]:
 
 def test_the_host_cannot_be_measured(tmp_path: Path) -> None:
     with no_descriptors(), pytest.raises(Unavailable):
-        host.stats(tmp_path)
+        machine.stats(tmp_path)
 
 
 def test_a_port_cannot_be_tested_and_is_not_taken() -> None:

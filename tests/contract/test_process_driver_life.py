@@ -16,7 +16,6 @@ from pathlib import Path
 import msgspec
 import pytest
 
-from cube.adapters import trees
 from cube.drivers.process import driver
 from cube.drivers.process.host import start_time, stat_of
 from cube.drivers.process.lease import FILE as LEASE_FILE
@@ -25,6 +24,7 @@ from cube.drivers.process.processes import is_process, read_pipe
 from cube.drivers.process.records import Claim, Exit, Run, read_record
 from cube.drivers.process.spawning import PACKAGE_ROOT
 from cube.drivers.process.wire import pack, unpack
+from cube.host import trees
 from cube.model.errors import DriverFailed
 from cube.model.ids import TaskId
 from cube.model.launch import Launch, LaunchLease, RunState

@@ -14,9 +14,9 @@ from pathlib import Path
 import msgspec
 import pytest
 
-from cube.adapters.trees import remove_tree
 from cube.drivers.process.command import KEYCTL, KEYCTL_JOIN_SESSION_KEYRING
 from cube.drivers.process.settings import ProcessSettings
+from cube.host.trees import remove_tree
 from cube.model.errors import DriverFailed
 from cube.model.ids import TaskId
 from cube.model.launch import Launch, RunState

@@ -16,11 +16,11 @@ import msgspec
 import psutil
 import pytest
 
-from cube.adapters.system_clock import SystemClock
 from cube.drivers.docker.driver import DockerDriver
 from cube.drivers.process.driver import ProcessDriver
 from cube.drivers.process.reaping import ORDER_BYTES_MAX
 from cube.drivers.process.wire import pack
+from cube.host.system_clock import SystemClock
 from cube.model.ids import ClusterId, NodeId
 from cube.model.launch import Launch, RunState
 from cube.ports.reaper import Reaper

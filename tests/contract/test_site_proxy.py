@@ -17,7 +17,7 @@ from typing import Any
 import pytest
 from aiohttp import web
 
-from cube.adapters.file_disk import FileDisk
+from cube.host.file_disk import FileDisk
 from cube.model.errors import Unavailable
 from cube.model.ingress import DIRECTORY
 from cube.sites.adapters.caddy import CaddyProxy

@@ -6,6 +6,7 @@ from __future__ import annotations
 import random
 
 from cube.jobfile.read import parse_tree
+from cube.manager.dry_run import Foreseeable
 from cube.model import commands as c
 from cube.model.cluster import ClusterState
 from cube.model.dryrun import DryRun
@@ -15,7 +16,6 @@ from cube.model.lifecycle import Desired, Health, NodeStatus, TaskState
 from cube.model.resources import Resources
 from cube.model.task import Task
 from cube.scheduler import why
-from cube.services.dry_run import Foreseeable
 from tests.builders import node_facts
 from tests.fakes.cluster import FakeCluster
 from tests.fakes.scheduler_cluster import Cluster

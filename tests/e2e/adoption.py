@@ -15,9 +15,9 @@ from typing import Any
 import docker
 import docker.errors
 
-from cube.adapters.system_clock import SystemClock
 from cube.drivers.process.driver import ProcessDriver
 from cube.drivers.process.host import is_dead, read_text, start_time, stat_of
+from cube.host.system_clock import SystemClock
 from cube.model.ids import ClusterId, NodeId, TaskId
 from cube.model.launch import Launch, RunState
 from tests.contract.process_rig import pids_of

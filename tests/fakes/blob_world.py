@@ -8,7 +8,7 @@ from pathlib import Path
 
 import msgspec
 
-from cube.adapters import entropy
+from cube.host import entropy
 from cube.images.adapters.blob_store import ARRIVING, FileBlobs
 from cube.images.adapters.http_blobs import HttpBlobs
 from cube.images.blob_keeper import BlobKeeper

@@ -10,6 +10,7 @@ import asyncio
 import contextlib
 from collections.abc import AsyncIterator, Sequence
 
+from cube.manager.dry_run import Foreseeable, dry_run
 from cube.model import commands as c
 from cube.model.audit import AuditNote
 from cube.model.cluster import ClusterState
@@ -37,7 +38,6 @@ from cube.ports.cluster import (
 from cube.ports.log import LogStatus, Progress, RaftRole, Voter
 from cube.ports.session import Session
 from cube.ports.trust import EnrolGrant, EnrolRefusal, EnrolRequest, RefusalCode
-from cube.services.dry_run import Foreseeable, dry_run
 from cube.statemachine.divergence import Judged, StateDigest
 from tests.builders import START_MS, Machine
 from tests.fakes.sessions import FakeSession

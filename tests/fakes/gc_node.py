@@ -10,8 +10,8 @@ from cube.model.ids import ClusterId, TaskId
 from cube.model.launch import Launch
 from cube.model.node_gc import DiskRoom
 from cube.ports.clock import Clock
-from cube.services.node_gc import GarbageCollector
-from cube.services.output_gc import OutputGc
+from cube.worker.node_gc import GarbageCollector
+from cube.worker.output_gc import OutputGc
 from tests.builders import World, node_facts
 from tests.fakes.clock import FakeClock
 from tests.fakes.disk import FakeDisk

@@ -7,13 +7,13 @@ import asyncio
 from cube.cluster.leader_clock import LeaderClock
 from cube.cluster.proposer import Proposer
 from cube.cluster.state_feed import StateFeed
+from cube.manager.leader_loop import LeaderLoop
 from cube.model import commands as c
 from cube.model.ids import JobId, NodeId
 from cube.model.lifecycle import GossipStatus
 from cube.ports.cluster import Proposed
 from cube.ports.log import LogStatus
 from cube.scheduler.liveness import Liveness
-from cube.services.leader_loop import LeaderLoop
 from tests.builders import facts, group, job
 from tests.fakes.log import FakeLog, FakeLogCluster
 from tests.virtual_time import VirtualClock

@@ -13,10 +13,10 @@ from aiohttp import ClientResponse
 from aiohttp.test_utils import TestClient, TestServer
 from aiohttp.web import Application, BaseRunner, Request
 
-from cube.adapters import entropy
 from cube.api.app import make_app
 from cube.api.auth import Access
 from cube.api.call import Api, ApiSettings
+from cube.host import entropy
 from cube.model import commands as c
 from cube.ports.blobs import ClusterBlobs
 from cube.trust.adapters.authority import X509Certificates

@@ -17,11 +17,11 @@ from cube.model.spec import CheckSpec, CheckType, DriverName, JobType, PortSpec
 from cube.model.task import Task
 from cube.ports.driver import Driver
 from cube.ports.prober import Probed
-from cube.services.launch_networks import LaunchNetworks
-from cube.services.worker_loop import WorkerLoop
 from cube.trust.stored_values import StoredValues
-from cube.worker.machine import Worker
-from cube.worker.settings import WorkerSettings
+from cube.worker.core.machine import Worker
+from cube.worker.core.settings import WorkerSettings
+from cube.worker.launch_networks import LaunchNetworks
+from cube.worker.worker_loop import WorkerLoop
 from tests import builders
 from tests.fakes.driver import FakeDriver, FakeHost
 from tests.fakes.keys import stored_values

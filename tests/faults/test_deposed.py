@@ -7,10 +7,10 @@ from pathlib import Path
 
 import pytest
 
-from cube.adapters.entropy import new_id
-from cube.adapters.system_clock import SystemClock
 from cube.cluster.proposer import Proposer
 from cube.cluster.state_feed import StateFeed
+from cube.host.entropy import new_id
+from cube.host.system_clock import SystemClock
 from cube.model.commands import InitCluster, RegisterNode, SetNodeStatus
 from cube.model.ids import ClusterId, NodeId
 from cube.model.lifecycle import NodeStatus

@@ -12,7 +12,7 @@ from pathlib import Path
 
 import msgspec
 
-from cube.adapters.file_disk import FileDisk
+from cube.host.file_disk import FileDisk
 from cube.model.errors import CubeError
 from cube.model.ids import TaskId
 from cube.network.adapters.linux.network import LinuxNetwork

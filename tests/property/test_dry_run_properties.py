@@ -9,6 +9,7 @@ from typing import Any
 import msgspec
 import pytest
 
+from cube.manager.dry_run import dry_run
 from cube.model import commands as c
 from cube.model.cluster import ClusterState
 from cube.model.deployment import DeploymentAction, DeploymentStatus
@@ -40,7 +41,6 @@ from cube.model.task import Task
 from cube.scheduler.plan import Scheduler
 from cube.scheduler.restart import completed_by_itself
 from cube.scheduler.why import explain
-from cube.services.dry_run import dry_run
 from tests.builders import Machine, facts, group, job
 from tests.examples import examples
 from tests.invariants import violations

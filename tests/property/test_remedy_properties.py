@@ -6,13 +6,13 @@ import random
 
 import pytest
 
+from cube.manager import suggestions
+from cube.manager.simulation import Simulation
+from cube.manager.suggestions import tried
 from cube.model.cluster import ClusterState
 from cube.scheduler.reconcile import reconcile
 from cube.scheduler.suggest import candidates
 from cube.scheduler.why import explain
-from cube.services import suggestions
-from cube.services.simulation import Simulation
-from cube.services.suggestions import tried
 from tests.examples import examples
 from tests.property.test_dry_run_properties import World, some_job, some_past
 

@@ -24,11 +24,11 @@ from cube.model.lifecycle import GossipStatus, NodeStatus, TaskState
 from cube.model.spec import DriverName, RestartPolicy
 from cube.scheduler.liveness import Liveness
 from cube.scheduler.plan import Scheduler
-from cube.services.worker_loop import wanted_of
-from cube.worker import inputs as i
-from cube.worker import instructions as do
-from cube.worker.machine import Worker
-from cube.worker.settings import WorkerSettings
+from cube.worker.core import inputs as i
+from cube.worker.core import instructions as do
+from cube.worker.core.machine import Worker
+from cube.worker.core.settings import WorkerSettings
+from cube.worker.worker_loop import wanted_of
 from tests import builders
 from tests.examples import examples
 

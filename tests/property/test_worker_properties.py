@@ -29,12 +29,12 @@ from cube.model.spec import (
     RestartPolicy,
 )
 from cube.model.task import Task
-from cube.services.worker_loop import wanted_of
-from cube.worker import inputs as i
-from cube.worker import instructions as do
-from cube.worker.local_task import Phase
-from cube.worker.machine import Worker
-from cube.worker.settings import WorkerSettings
+from cube.worker.core import inputs as i
+from cube.worker.core import instructions as do
+from cube.worker.core.local_task import Phase
+from cube.worker.core.machine import Worker
+from cube.worker.core.settings import WorkerSettings
+from cube.worker.worker_loop import wanted_of
 from tests import builders
 from tests.examples import examples
 

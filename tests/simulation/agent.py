@@ -9,9 +9,11 @@ from typing import Any, cast
 
 import msgspec
 
+from cube.agent.cluster_view import ClusterView
 from cube.agent.measuring import Measuring
 from cube.agent.node import Node
 from cube.agent.outside import Outside
+from cube.agent.peers import PeerDesk
 from cube.agent.removal import until_removed
 from cube.cluster.cluster_clock import ClusterClock
 from cube.cluster.leader_clock import LeaderClock
@@ -31,13 +33,11 @@ from cube.model.node_gc import DiskRoom
 from cube.ports.cluster import JoinRequest, MemberStats
 from cube.ports.driver import Driver
 from cube.ports.log import LogStatus
-from cube.services.cluster_view import ClusterView
-from cube.services.launch_networks import LaunchNetworks
-from cube.services.peers import PeerDesk
 from cube.trust.joining.join import Joiner
 from cube.trust.joining.keyring import Keyring
 from cube.trust.joining.record import NodeRecord, Records
 from cube.trust.stored_values import StoredValues
+from cube.worker.launch_networks import LaunchNetworks
 from tests.builders import facts
 from tests.simulation.api import Served
 from tests.simulation.host import CLUSTER, Host

@@ -18,10 +18,11 @@ from cube.cluster import (
     state_repair,
 )
 from cube.gossip.settings import GossipSettings
-from cube.services import exec_audit, leader_loop, orphans, usage_history, voter_loop
-from cube.services.driver_facts import DriverFacts
+from cube.manager import leader_loop, voter_loop
 from cube.trust.joining import registration
-from cube.worker.settings import WorkerSettings
+from cube.worker import exec_audit, orphans, usage_history
+from cube.worker.core.settings import WorkerSettings
+from cube.worker.driver_facts import DriverFacts
 
 # (module, constant): while something happens, and in a quiet hour.
 _LOOKS: tuple[tuple[object, str, float, float], ...] = (

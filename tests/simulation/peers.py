@@ -6,6 +6,8 @@ from collections.abc import Awaitable, Callable
 from typing import Protocol, TypeVar
 
 import cube
+from cube.agent.cluster_view import ClusterView
+from cube.agent.peers import PeerDesk
 from cube.api.handlers.raft_snapshot import encoded
 from cube.cluster.adapters.http_peers import (
     HEARTBEAT_TIMEOUT_S,
@@ -23,8 +25,6 @@ from cube.model.savedstate import encode_head
 from cube.ports.cluster import BootstrapView, JoinGrant, JoinRequest, LogRequest
 from cube.ports.log import Progress, RaftRole
 from cube.ports.remote import Redirected
-from cube.services.cluster_view import ClusterView
-from cube.services.peers import PeerDesk
 from tests.simulation.network import Network, host_of
 
 T = TypeVar("T")

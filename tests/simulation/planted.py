@@ -20,9 +20,9 @@ from cube.model.ids import CommandId
 from cube.ports.log import RaftRole
 from cube.scheduler import liveness, rollout, singleton
 from cube.scheduler.agenda import Agenda
-from cube.services import worker_loop
 from cube.statemachine import nodes, plans, runs
-from cube.worker import answers, endings
+from cube.worker import worker_loop
+from cube.worker.core import answers, endings
 
 
 def lease_not_waited_for(patch: pytest.MonkeyPatch) -> None:

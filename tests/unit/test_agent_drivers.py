@@ -6,11 +6,11 @@ from pathlib import Path
 
 import pytest
 
-from cube.adapters.system_clock import SystemClock
 from cube.agent.confined import CONFINED
 from cube.agent.drivers import make_drivers, permit, told_of_processes
 from cube.config import Config
 from cube.config.load import build
+from cube.host.system_clock import SystemClock
 from cube.model.ids import ClusterId, NodeId
 
 DOCKER = {"docker": {"enabled": "off"}}

@@ -8,7 +8,6 @@ from collections.abc import AsyncIterator
 
 import pytest
 
-from cube.adapters.system_clock import SystemClock
 from cube.cluster import gossip_loop
 from cube.cluster.adapters.udp import UdpDatagrams
 from cube.cluster.gossip_loop import GossipLoop
@@ -17,6 +16,7 @@ from cube.gossip.member import MemberState
 from cube.gossip.packets import Ack, Gossip, Ping, decode, encode
 from cube.gossip.settings import GossipSettings
 from cube.gossip.swim import Swim
+from cube.host.system_clock import SystemClock
 from cube.model.errors import Unavailable
 from cube.model.ids import ClusterId, NodeId
 from cube.ports.datagrams import Datagrams

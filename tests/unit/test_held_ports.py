@@ -6,8 +6,8 @@ import socket
 
 import pytest
 
-from cube.adapters.held_ports import HeldPorts
 from cube.model.spec import Protocol
+from cube.worker.adapters.held_ports import HeldPorts
 from tests.ports import free_ports
 
 HERE = "127.0.0.1"
@@ -73,7 +73,7 @@ def test_a_port_with_a_listener_is_left_to_it() -> None:
 def test_the_port_of_names_can_be_published_beside_the_agents_own_resolver(
     is_first: bool, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("cube.adapters.held_ports.RANGES", ("127.0.0.2/32",))  # the gateway
+    monkeypatch.setattr("cube.worker.adapters.held_ports.RANGES", ("127.0.0.2/32",))  # the gateway
     [port] = free_ports(1)
     wanted = frozenset({(Protocol.TCP, port), (Protocol.UDP, port)})
     held = HeldPorts(HERE, names_port=port)

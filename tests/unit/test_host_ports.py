@@ -4,8 +4,8 @@ import socket
 
 import pytest
 
-from cube.adapters.host_ports import port_free
 from cube.model.spec import Protocol
+from cube.worker.adapters.host_ports import port_free
 
 KINDS = {Protocol.TCP: socket.SOCK_STREAM, Protocol.UDP: socket.SOCK_DGRAM}
 

@@ -6,7 +6,7 @@ import os
 import subprocess
 import sys
 
-from cube.adapters.oom_score import OF_AGENT, of_task
+from cube.host.oom_score import OF_AGENT, of_task
 
 
 def test_who_has_reserved_less_of_the_host_goes_first() -> None:
@@ -19,7 +19,7 @@ def test_who_has_reserved_less_of_the_host_goes_first() -> None:
 
 def test_an_agent_asks_to_go_last_and_lives_with_a_refusal() -> None:
     program = (
-        "from cube.adapters.oom_score import protect_agent; protect_agent(); "
+        "from cube.host.oom_score import protect_agent; protect_agent(); "
         "print(open('/proc/self/oom_score_adj').read())"
     )
     done = subprocess.run(

@@ -11,9 +11,9 @@ from pathlib import Path
 
 import pytest
 
-from cube.adapters import port_users
-from cube.adapters.port_users import user_of
 from cube.model.spec import Protocol
+from cube.worker.adapters import port_users
+from cube.worker.adapters.port_users import user_of
 
 HERE = "127.0.0.1"
 # Listens on TCP, on UDP, and on IPv6 for both families; prints the ports.

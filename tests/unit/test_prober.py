@@ -8,8 +8,8 @@ from contextlib import asynccontextmanager
 
 import pytest
 
-from cube.adapters.prober import SocketProber
 from cube.ports.prober import RESPONSE_BYTES_MAX
+from cube.worker.adapters.prober import SocketProber
 
 HOST = "127.0.0.1"
 Answer = Callable[[asyncio.StreamReader, asyncio.StreamWriter], Awaitable[None]]

@@ -8,10 +8,10 @@ from pathlib import Path
 
 import pytest
 
-from cube.adapters import trees
 from cube.drivers.process import disk_watch
 from cube.drivers.process.attempts import Identity
 from cube.drivers.process.disk_watch import DiskWatch, Quota, held_bytes
+from cube.host import trees
 from cube.model.errors import DriverFailed
 from cube.model.ids import TaskId
 from tests.fakes.clock import FakeClock

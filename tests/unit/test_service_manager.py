@@ -11,8 +11,8 @@ from pathlib import Path
 
 import pytest
 
-from cube.adapters.service_manager import ServiceManager
 from cube.agent.beating import beat, is_ready, standing
+from cube.host.service_manager import ServiceManager
 from tests.builders import World
 from tests.fakes.cluster import FakeCluster
 

@@ -7,8 +7,8 @@ from pathlib import Path
 
 import pytest
 
-from cube.adapters import trees
-from cube.adapters.trees import remove_tree, unfinished_in
+from cube.host import trees
+from cube.host.trees import remove_tree, unfinished_in
 
 # More than Python recurses, more descriptors than most processes have, a longer path than any.
 DEPTH = 2_100

@@ -83,7 +83,7 @@ def _replace_own(settings: Settings, description: str, stolen_node_id: str) -> s
 
 def _save(path: Path, token: str, stolen_node_id: str) -> bool:
     """Replace a token file atomically. Return False if that fails, or the file is the stolen node's."""
-    from cube.adapters.file_disk import sync_path
+    from cube.host.file_disk import sync_path
 
     with contextlib.suppress(OSError):
         if (

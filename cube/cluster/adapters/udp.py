@@ -14,8 +14,8 @@ import logging
 import socket
 from collections.abc import Awaitable, Callable
 
-from cube.adapters.accepting import Acceptor
-from cube.adapters.descriptors import is_reserved
+from cube.host.accepting import Acceptor
+from cube.host.descriptors import is_reserved
 from cube.model.addresses import join_address, split_address
 from cube.model.errors import BadPacket, CubeError, Unavailable
 from cube.ports.datagrams import DATAGRAM_BYTES_MAX, EXCHANGE_BYTES_MAX

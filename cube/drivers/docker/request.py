@@ -2,10 +2,10 @@
 
 from __future__ import annotations
 
-from cube.adapters import oom_score
 from cube.drivers.docker import mesh
 from cube.drivers.docker.engine.settings import DockerSettings
 from cube.drivers.docker.labels import OTHERS_NETWORK, Marks, network_names
+from cube.host import oom_score
 from cube.model import allowed
 from cube.model.errors import DriverFailed
 from cube.model.images import pinned

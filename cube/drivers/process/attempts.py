@@ -9,7 +9,6 @@ from pathlib import Path
 
 import msgspec
 
-from cube.adapters.trees import remove_tree, unfinished_in
 from cube.drivers.process.accounts import Accounts
 from cube.drivers.process.cgroups import Cgroups
 from cube.drivers.process.host import (
@@ -33,6 +32,7 @@ from cube.drivers.process.records import (
 from cube.drivers.process.usage import usage
 from cube.drivers.process.users import ROOT
 from cube.drivers.process.wire import VERSION, write_new, write_over
+from cube.host.trees import remove_tree, unfinished_in
 from cube.model.ids import ClusterId, NodeId, TaskId
 from cube.model.launch import Observation, RunState, TaskStats
 from cube.ports.clock import Clock

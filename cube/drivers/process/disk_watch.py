@@ -16,8 +16,8 @@ from pathlib import Path
 
 import msgspec
 
-from cube.adapters.trees import DIRECTORY, walk
 from cube.drivers.process.attempts import Identity
+from cube.host.trees import DIRECTORY, walk
 from cube.model.errors import DriverFailed
 from cube.ports.clock import Clock
 

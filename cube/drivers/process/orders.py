@@ -7,12 +7,12 @@ import resource
 from collections.abc import Sequence
 from pathlib import Path
 
-from cube.adapters import oom_score
 from cube.drivers.process.failures import permanent
 from cube.drivers.process.records import SAFE_ID, TaskPaths
 from cube.drivers.process.settings import ProcessSettings
 from cube.drivers.process.users import User, user_of
 from cube.drivers.process.wire import pack
+from cube.host import oom_score
 from cube.model import signals
 from cube.model.launch import Launch
 from cube.model.spec import Ulimit

@@ -10,8 +10,8 @@ import select
 import signal
 from collections.abc import Callable
 
-from cube.adapters.descriptors import is_lack
 from cube.drivers.process.host import all_stats, is_dead, marked_pids, start_time, stat_of
+from cube.host.descriptors import is_lack
 from cube.model.ids import TaskId
 
 

@@ -21,8 +21,8 @@ from typing import TypeVar
 
 import msgspec
 
-from cube.adapters.descriptors import is_lack
 from cube.drivers.process.wire import VERSION
+from cube.host.descriptors import is_lack
 from cube.model.ids import TaskId
 
 # One path component, never a dot name: ids come from the cluster's state, not from us.

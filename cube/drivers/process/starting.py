@@ -8,7 +8,6 @@ from pathlib import Path
 
 import msgspec
 
-from cube.adapters.trees import give_tree, remove_tree
 from cube.drivers.process import orders
 from cube.drivers.process.attempts import Attempts, Identity, group_name
 from cube.drivers.process.failures import permanent
@@ -18,6 +17,7 @@ from cube.drivers.process.spawning import spawn
 from cube.drivers.process.users import ROOT, User, own_user, user_of
 from cube.drivers.process.wire import pack
 from cube.drivers.task_files import PASSED_BY_GROUP, PASSED_BY_US, TaskFiles
+from cube.host.trees import give_tree, remove_tree
 from cube.model.launch import Launch
 
 LAST_WORDS_BYTES = 2000  # of a supervisor's own log, in an error message

@@ -19,8 +19,8 @@ from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import NamedTuple, TypeVar
 
-from cube.adapters import entropy
-from cube.adapters.file_disk import sync_path
+from cube.host import entropy
+from cube.host.file_disk import sync_path
 from cube.model.units import format_size
 from cube.ports.blob_parts import DiskFailed
 from cube.ports.blobs import PIECE_BYTES

@@ -21,7 +21,7 @@ from pathlib import Path
 
 import msgspec
 
-from cube.adapters.file_disk import sync_path
+from cube.host.file_disk import sync_path
 from cube.model.errors import BadPacket
 from cube.raft.commands import NO_OP
 from cube.raft.library import Entry

@@ -21,7 +21,7 @@ from typing import BinaryIO
 
 import msgspec
 
-from cube.adapters.file_disk import sync_path
+from cube.host.file_disk import sync_path
 from cube.model.errors import BadPacket
 from cube.raft.library import monotonic
 from cube.raft.storage.files import Checksum, crc32, crc32c

@@ -21,7 +21,7 @@ import logging
 import socket
 from collections.abc import Callable
 
-from cube.adapters.descriptors import is_reserved
+from cube.host.descriptors import is_reserved
 from cube.model.errors import BadConfig, BadPacket, ConfigError, Unavailable
 from cube.model.ids import NodeId
 from cube.model.log_throttle import LogThrottle

@@ -23,8 +23,8 @@ from pathlib import Path
 
 import aiohttp
 
-from cube.adapters.file_disk import write_atomically
-from cube.adapters.trees import remove_tree, unfinished_in
+from cube.host.file_disk import write_atomically
+from cube.host.trees import remove_tree, unfinished_in
 from cube.model.errors import Unavailable
 from cube.model.ingress import (
     ADMIN_DIRECTORY,

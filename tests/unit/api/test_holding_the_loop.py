@@ -11,11 +11,11 @@ import pytest
 
 from cube.api.errors import Problem
 from cube.api.fair_queue import FairQueue
+from cube.manager.dry_run import Foreseeable
 from cube.model import treetext
 from cube.model.cluster import ClusterState
 from cube.model.dryrun import DryRun
 from cube.model.errors import BadConfig
-from cube.services.dry_run import Foreseeable
 from tests.fakes.cluster import FakeCluster
 from tests.fakes.served import read, served
 from tests.hostile import JSON, TEXTS, TOML, YAML

@@ -9,9 +9,9 @@ from unittest.mock import Mock
 
 import pytest
 
-from cube.adapters.system_clock import SystemClock
 from cube.drivers.docker.driver import LOOKS_AT_ONCE, DockerDriver, DockerSettings
 from cube.drivers.docker.labels import container_name
+from cube.host.system_clock import SystemClock
 from cube.model.errors import DriverFailed
 from cube.model.ids import ClusterId, NodeId, TaskId
 from cube.model.launch import RunState

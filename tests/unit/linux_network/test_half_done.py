@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from cube.adapters.file_disk import FileDisk
+from cube.host.file_disk import FileDisk
 from cube.model.network import RANGES, Transport
 from cube.network.adapters.linux import network
 from cube.network.adapters.linux.links import Seen

@@ -7,15 +7,15 @@ from pathlib import Path
 
 import pytest
 
-from cube.adapters.file_disk import FileDisk
-from cube.adapters.held_ports import HeldPorts
 from cube.agent.network import INSPECTIONS_MAX, inspect_host
+from cube.host.file_disk import FileDisk
 from cube.model.errors import Unavailable
 from cube.model.network import Mesh, MeshKind
 from cube.model.spec import Protocol
 from cube.model.warnings import warnings
 from cube.network.adapters.linux import network, tools
 from cube.network.adapters.linux.host import accept_position
+from cube.worker.adapters.held_ports import HeldPorts
 from tests.builders import job
 from tests.fakes.mesh_cluster import container
 from tests.fakes.network import FakeNetwork

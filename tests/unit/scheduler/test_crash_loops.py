@@ -11,13 +11,13 @@ from typing import Any
 import pytest
 
 from cube.api.render_tasks import task_view
+from cube.manager.leader_loop import COALESCE_MS
 from cube.model import commands as c
 from cube.model.cluster import ClusterSettings
 from cube.model.ids import NodeId
 from cube.model.lifecycle import TaskState
 from cube.model.spec import DriverName, ReschedulePolicy, RestartPolicy
 from cube.scheduler.why import explain
-from cube.services.leader_loop import COALESCE_MS
 from tests.builders import group, job
 from tests.fakes.scheduler_cluster import Cluster, web
 from tests.fakes.worker_world import COMMIT_MS, World

@@ -5,6 +5,7 @@ from __future__ import annotations
 import pytest
 
 from cube.api.slots import slots_of_job
+from cube.manager import suggestions
 from cube.model import commands as c
 from cube.model.deployment import DeploymentStatus
 from cube.model.lifecycle import NodeStatus
@@ -22,7 +23,6 @@ from cube.model.spec import (
 )
 from cube.scheduler.plan import Scheduler
 from cube.scheduler.why import explain
-from cube.services import suggestions
 from tests.builders import group, job
 from tests.fakes.cron_cluster import MINUTE_MS, Crontab, nightly
 from tests.fakes.scheduler_cluster import Cluster, one, web
@@ -33,7 +33,7 @@ DAY_MS = 24 * 3_600_000
 
 def play(cluster: Cluster, name: str, reasons: dict[str, str], until_ms: int) -> list[str]:
     """The names of the nodes that were asked. `reasons`: why each node refuses; the others run it. What a
-    node makes of it is as in cube.worker.answers."""
+    node makes of it is as in cube.worker.core.answers."""
     asked: list[str] = []
     end_ms = cluster.now_ms + until_ms
     while cluster.now_ms < end_ms and len(asked) < 100:

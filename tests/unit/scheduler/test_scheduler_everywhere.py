@@ -7,6 +7,7 @@ from typing import Any
 import pytest
 
 from cube.api.slots import slots_of_job
+from cube.manager import suggestions
 from cube.model import commands as c
 from cube.model.cluster import Job
 from cube.model.deployment import DeploymentAction, DeploymentStatus
@@ -26,7 +27,6 @@ from cube.model.spec import (
     UpdatePolicy,
 )
 from cube.scheduler.why import explain
-from cube.services import suggestions
 from cube.statemachine.snapshot import dump, load
 from tests.builders import facts, group, job
 from tests.fakes.scheduler_cluster import Cluster

@@ -11,6 +11,7 @@ import msgspec
 import pytest
 
 from cube.cli.files.compose import in_its_words
+from cube.manager import suggestions
 from cube.model import commands as c
 from cube.model.allowed import ALLOW
 from cube.model.cluster import Node
@@ -33,7 +34,6 @@ from cube.model.spec import (
     ReschedulePolicy,
 )
 from cube.scheduler.why import explain
-from cube.services import suggestions
 from tests.builders import GIB, World, facts, group, job, job_spec
 from tests.fakes.scheduler_cluster import Cluster, one, web
 

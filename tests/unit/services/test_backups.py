@@ -7,6 +7,7 @@ from collections.abc import Sequence
 
 import msgspec
 
+from cube.agent.cluster_view import ahead_of_leader
 from cube.api.handlers.raft_snapshot import encoded
 from cube.cluster.backups import AHEAD_MS, BackupLoop, failed_backups
 from cube.model.cluster import ClusterState
@@ -16,7 +17,6 @@ from cube.model.savedstate import SavedHeader
 from cube.ports.backups import Backup, Encode
 from cube.ports.cluster import MemberStats, MemberView
 from cube.ports.log import RaftRole
-from cube.services.cluster_view import ahead_of_leader
 from tests.builders import START_MS, World, job_spec
 from tests.fakes.cluster import FakeCluster
 from tests.virtual_time import VirtualClock, run_virtual

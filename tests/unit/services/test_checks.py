@@ -16,10 +16,10 @@ from cube.model.spec import CheckSpec, CheckType
 from cube.ports.cluster import CheckAnswer
 from cube.ports.driver import Driver
 from cube.ports.prober import Probed
-from cube.services import checks
-from cube.services.checks import CheckAnswers, named, run_check
-from cube.worker.inputs import ProbeResult
-from cube.worker.instructions import Probe
+from cube.worker import checks
+from cube.worker.checks import CheckAnswers, named, run_check
+from cube.worker.core.inputs import ProbeResult
+from cube.worker.core.instructions import Probe
 from tests.builders import World, job_spec
 from tests.fakes.clock import FakeClock
 

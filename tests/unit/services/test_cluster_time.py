@@ -12,6 +12,7 @@ from cube.cluster.cluster_clock import ClusterClock
 from cube.cluster.leader_clock import LeaderClock
 from cube.cluster.proposer import Proposer
 from cube.cluster.state_feed import StateFeed
+from cube.manager.leader_loop import LeaderLoop
 from cube.model import commands as c
 from cube.model.deployment import DeploymentStatus
 from cube.model.ids import JobId, NodeId
@@ -19,7 +20,6 @@ from cube.model.lifecycle import GossipStatus
 from cube.model.spec import CronSpec, JobType, Overlap
 from cube.ports.cluster import Proposed
 from cube.scheduler.liveness import Liveness
-from cube.services.leader_loop import LeaderLoop
 from tests.builders import facts, group, job
 from tests.fakes.log import FakeLog, FakeLogCluster
 from tests.virtual_time import VirtualClock, run_virtual

@@ -5,12 +5,12 @@ from __future__ import annotations
 import msgspec
 import pytest
 
-from cube.adapters import host
+from cube.host import machine
 from cube.images.core.disk import DiskFloor
 from cube.model import commands as c
 from cube.model.launch import DISK_FACT, DISK_SHORT, ROOT_FACT, DriverInfo
 from cube.scheduler.why import explain
-from cube.services.disk_pressure import DiskPressure
+from cube.worker.disk_pressure import DiskPressure
 from tests.builders import World, job_spec, node_facts
 
 GIB = 1 << 30
@@ -77,7 +77,7 @@ def test_why_says_what_is_full() -> None:
 
 
 def test_this_machine_says_how_much_is_free() -> None:
-    free = host.disk_free_bytes("/")
+    free = machine.disk_free_bytes("/")
     assert free is not None
     assert free > 0
-    assert host.disk_free_bytes("/no/such/path") is None
+    assert machine.disk_free_bytes("/no/such/path") is None

@@ -8,8 +8,11 @@ from types import SimpleNamespace
 
 import pytest
 
+from cube.agent import cluster_view
 from cube.cluster.readiness import Readiness
 from cube.cluster.state_feed import StateFeed
+from cube.manager import simulation
+from cube.manager.dry_run import dry_run
 from cube.model import commands as c
 from cube.model import levels
 from cube.model.cluster import ClusterState
@@ -30,8 +33,6 @@ from cube.model.spec import (
     UpdateOrder,
     UpdatePolicy,
 )
-from cube.services import cluster_view, simulation
-from cube.services.dry_run import dry_run
 from tests.builders import facts, group, job
 from tests.fakes.scheduler_cluster import Cluster, one, web
 

@@ -24,8 +24,8 @@ from cube.model.sessions import (
     is_one_line,
     program_of,
 )
-from cube.services import exec_audit
-from cube.services.exec_audit import (
+from cube.worker import exec_audit
+from cube.worker.exec_audit import (
     NOTES_MAX,
     NOTES_OF_TASK_MAX,
     WAITING_MAX,
@@ -34,7 +34,7 @@ from cube.services.exec_audit import (
     ExecNote,
     ExecTally,
 )
-from cube.services.local_tasks import DriverTasks
+from cube.worker.local_tasks import DriverTasks
 from tests.builders import World, job_spec
 from tests.fakes.clock import FakeClock
 from tests.fakes.cluster import FakeCluster

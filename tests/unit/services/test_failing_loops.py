@@ -4,12 +4,12 @@ from __future__ import annotations
 
 import asyncio
 
+from cube.agent.cluster_view import explain_leader
 from cube.asyncutil.loop_supervisor import CALM_S, LoopSupervisor
 from cube.cluster.state_feed import StateFeed
 from cube.model.explain import ExplanationKind
 from cube.ports.cluster import MemberStats, MemberView, failing
 from cube.ports.log import RaftRole
-from cube.services.cluster_view import explain_leader
 from tests.builders import Machine, job
 from tests.fakes.log import FakeLog, FakeLogCluster
 from tests.fakes.log_node import Leader

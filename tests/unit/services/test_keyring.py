@@ -7,7 +7,7 @@ from collections.abc import Sequence
 
 import pytest
 
-from cube.adapters.file_disk import FileDisk
+from cube.host.file_disk import FileDisk
 from cube.model import commands as c
 from cube.model.errors import BadPacket, Unavailable
 from cube.model.ids import NodeId

@@ -18,7 +18,7 @@ from cube.model.network import (
 )
 from cube.model.spec import DriverName
 from cube.model.task import Task
-from cube.services.launch_networks import LaunchNetworks
+from cube.worker.launch_networks import LaunchNetworks
 from tests.builders import group, job
 from tests.fakes.mesh_cluster import ON, MeshCluster
 from tests.fakes.network import ME, World, in_mesh, networked, switched

@@ -10,6 +10,7 @@ import msgspec
 import pytest
 
 from cube.cluster.state_feed import StateFeed
+from cube.manager.leader_loop import TICK_MS
 from cube.model import commands as c
 from cube.model.cluster import ClusterState
 from cube.model.errors import OutcomeUnknown, Unavailable
@@ -22,7 +23,6 @@ from cube.ports.log import LogStatus
 from cube.scheduler.agenda import Agenda
 from cube.scheduler.liveness import brake_of
 from cube.scheduler.why import explain
-from cube.services.leader_loop import TICK_MS
 from tests.builders import facts, group, job
 from tests.fakes.log import FakeLog, FakeLogCluster
 from tests.fakes.log_node import Leader

@@ -10,8 +10,8 @@ from cube.model.errors import DriverFailed
 from cube.model.ids import TaskId
 from cube.model.launch import TaskStats
 from cube.model.sessions import ExecCaller, ExecOrder
-from cube.services import local_tasks
-from cube.services.local_tasks import DriverTasks
+from cube.worker import local_tasks
+from cube.worker.local_tasks import DriverTasks
 from tests.builders import World, job_spec
 from tests.fakes.clock import FakeClock
 from tests.fakes.driver import FakeDriver

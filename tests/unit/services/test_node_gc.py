@@ -10,7 +10,7 @@ import pytest
 from cube.model.errors import DriverFailed
 from cube.model.images import ImageSeen
 from cube.model.lifecycle import TaskState
-from cube.services.node_gc import CLEAN_S, NOT_YET, REMEMBERED
+from cube.worker.node_gc import CLEAN_S, NOT_YET, REMEMBERED
 from tests.builders import job_spec
 from tests.fakes.driver import FakeDriver
 from tests.fakes.gc_node import CLUSTER, FULL_BYTES, N1, GcNode

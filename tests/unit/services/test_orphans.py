@@ -11,7 +11,7 @@ import pytest
 
 from cube.model.errors import DriverFailed
 from cube.model.ids import NodeId
-from cube.services.orphans import LOOK_S, Orphans
+from cube.worker.orphans import LOOK_S, Orphans
 from tests.builders import Machine
 from tests.virtual_time import run_virtual
 
@@ -44,7 +44,7 @@ class Recorder:
 def test_each_removal_is_followed_by_a_look_and_others_by_none(
     caplog: pytest.LogCaptureFixture,
 ) -> None:
-    caplog.set_level(logging.INFO, "cube.services.orphans")
+    caplog.set_level(logging.INFO, "cube.worker.orphans")
 
     async def main() -> None:
         machine, engine, host = Machine(), Recorder(), Recorder()

@@ -8,10 +8,14 @@ from typing import Any
 import msgspec
 import pytest
 
+from cube.agent.cluster_view import ClusterView
+from cube.agent.peers import PeerDesk
 from cube.cluster.leader_clock import LeaderClock
 from cube.cluster.readiness import Readiness
 from cube.cluster.state_digests import StateDigests
 from cube.cluster.state_feed import StateFeed
+from cube.manager.leader_loop import LeaderLoop
+from cube.manager.voter_loop import VoterLoop
 from cube.model import commands as c
 from cube.model.cluster import ClusterState
 from cube.model.errors import Unavailable
@@ -21,15 +25,11 @@ from cube.ports.cluster import BootstrapView, JoinRequest, LogRequest, MemberVie
 from cube.ports.log import LogPosition, RaftRole
 from cube.ports.remote import Redirected
 from cube.scheduler.liveness import Liveness
-from cube.services.cluster_view import ClusterView
-from cube.services.leader_loop import LeaderLoop
-from cube.services.local_tasks import DriverTasks
-from cube.services.peers import PeerDesk
-from cube.services.voter_loop import VoterLoop
 from cube.trust.adapters.authority import X509Certificates
 from cube.trust.adapters.envelope import open_envelope
 from cube.trust.joining.certificates import EnrolDesk
 from cube.trust.joining.keyring import Keyring
+from cube.worker.local_tasks import DriverTasks
 from tests.builders import facts
 from tests.fakes.cluster import FakeNodeGc
 from tests.fakes.disk import FakeDisk

@@ -7,6 +7,8 @@ from typing import Any
 
 import pytest
 
+from cube.manager import leader_loop
+from cube.manager.leader_loop import TICK_MS
 from cube.model import commands as c
 from cube.model.cluster import ClusterState
 from cube.model.errors import OutcomeUnknown
@@ -17,8 +19,6 @@ from cube.ports.log import Committed
 from cube.scheduler import agenda
 from cube.scheduler.plan import Scheduler
 from cube.scheduler.plan_draft import Plan
-from cube.services import leader_loop
-from cube.services.leader_loop import TICK_MS
 from tests.builders import facts, job
 from tests.fakes.log import FakeLog
 from tests.fakes.log_node import Leader

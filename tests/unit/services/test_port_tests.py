@@ -9,7 +9,7 @@ from cube.model.errors import DriverFailed
 from cube.model.ids import ClusterId, NodeId, TaskId
 from cube.model.launch import Launch, LaunchPort
 from cube.model.spec import Protocol
-from cube.services.port_tests import PortTests
+from cube.worker.port_checks import PortTests
 from tests.fakes.network import FakePorts
 
 HTTP = LaunchPort("http", 8080, 80, Protocol.TCP, "10.0.0.1")

@@ -11,6 +11,7 @@ import msgspec
 import pytest
 from hypothesis import given
 
+from cube.agent.cluster_view import strangers
 from cube.cluster.heartbeats import HEARTBEAT_S, Heartbeats, Leases
 from cube.cluster.member_list import (
     NAME_CHARS_MAX,
@@ -32,9 +33,8 @@ from cube.ports.cluster import (
     Proposed,
 )
 from cube.ports.remote import Redirected
-from cube.services.cluster_view import strangers
-from cube.services.lease_keeper import LeaseKeeper
 from cube.trust.joining.registration import LOOK_S, RETRY_MAX_S, Registration
+from cube.worker.lease_keeper import LeaseKeeper
 from tests.builders import facts
 from tests.fakes.remote import FakeRemote
 from tests.virtual_time import VirtualClock, run_virtual

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import pytest
 
+from cube.manager.suggestions import why
 from cube.model import commands as c
 from cube.model.ids import NodeId
 from cube.model.launch import DISK_FACT, DISK_SHORT, DriverInfo
@@ -20,7 +21,6 @@ from cube.model.spec import (
     Placement,
     PortSpec,
 )
-from cube.services.suggestions import why
 from tests.builders import GIB, facts, group, job
 from tests.fakes.scheduler_cluster import Cluster, one, web
 from tests.property.test_remedy_properties import check

@@ -11,8 +11,8 @@ from cube.model.errors import DriverFailed
 from cube.model.launch import TaskStats
 from cube.model.lifecycle import TaskState
 from cube.model.task import Task
-from cube.services import usage_history
-from cube.services.usage_history import EVERY_MS, KEPT, UsageHistory
+from cube.worker import usage_history
+from cube.worker.usage_history import EVERY_MS, KEPT, UsageHistory
 from tests.builders import World, job_spec
 from tests.virtual_time import VirtualClock, run_virtual
 

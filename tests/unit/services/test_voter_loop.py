@@ -10,6 +10,7 @@ import pytest
 
 from cube.cluster.core.voter_selection import LEARNER_LAG_MAX
 from cube.cluster.log_follower import LogFollower
+from cube.manager.voter_loop import VoterLoop
 from cube.model import commands as c
 from cube.model.errors import Unavailable
 from cube.model.ids import ClusterId, NodeId
@@ -17,7 +18,6 @@ from cube.model.lifecycle import NodeStatus
 from cube.ports.cluster import LogRequest
 from cube.ports.log import RaftRole
 from cube.ports.remote import Redirected
-from cube.services.voter_loop import VoterLoop
 from tests.builders import facts
 from tests.fakes.log import FakeLogCluster
 from tests.fakes.log_node import LogNode

@@ -18,10 +18,10 @@ from cube.model.lifecycle import TaskState
 from cube.model.resources import Resources
 from cube.model.spec import CheckSpec, CheckType, MountSpec, MountType, PortSpec, SecretRef
 from cube.model.stored import StoredKind
-from cube.services import worker_loop
-from cube.services.driver_facts import DriverFacts
-from cube.services.local_tasks import DriverTasks
-from cube.worker import inputs as i
+from cube.worker import worker_loop
+from cube.worker.core import inputs as i
+from cube.worker.driver_facts import DriverFacts
+from cube.worker.local_tasks import DriverTasks
 from tests import builders
 from tests.fakes.driver import FakeDriver, FakeHost
 from tests.fakes.worker_world import NODE, World

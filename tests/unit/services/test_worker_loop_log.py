@@ -14,7 +14,7 @@ from tests.virtual_time import run_virtual
 def test_an_absent_engine_is_said_once_and_its_loss_is_a_warning(
     caplog: pytest.LogCaptureFixture,
 ) -> None:
-    caplog.set_level(logging.INFO, "cube.services.worker_loop")
+    caplog.set_level(logging.INFO, "cube.worker.worker_loop")
 
     def said() -> list[tuple[str, str]]:
         found = [(r.levelname, r.getMessage().split()[0]) for r in caplog.records]

@@ -6,6 +6,7 @@ import msgspec
 import pytest
 
 from cube.cluster.state_feed import StateFeed
+from cube.manager.level_watch import LevelWatch
 from cube.model import commands as c
 from cube.model.cluster import ClusterState
 from cube.model.codec import encode_command
@@ -15,7 +16,6 @@ from cube.model.levels import LEVEL, SETTLED_MS, news_in, usable, versions
 from cube.model.lifecycle import Health, TaskState
 from cube.model.outcome import Done, Outcome, Rejected
 from cube.model.spec import JobType
-from cube.services.level_watch import LevelWatch
 from cube.statemachine.snapshot import dump, load
 from tests.builders import Machine, facts, group, job
 

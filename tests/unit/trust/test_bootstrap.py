@@ -7,9 +7,9 @@ from pathlib import Path
 
 import pytest
 
-from cube.adapters import entropy
-from cube.adapters.file_disk import FileDisk
 from cube.api.auth import CallerKind, identify
+from cube.host import entropy
+from cube.host.file_disk import FileDisk
 from cube.model import codec
 from cube.model import commands as c
 from cube.model.ids import ClusterId, CommandId, NodeId

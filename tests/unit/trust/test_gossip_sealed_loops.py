@@ -7,10 +7,10 @@ from collections.abc import AsyncIterator
 
 import pytest
 
-from cube.adapters.system_clock import SystemClock
 from cube.cluster.gossip_loop import GossipLoop
 from cube.gossip.member import MemberState
 from cube.gossip.swim import Swim
+from cube.host.system_clock import SystemClock
 from cube.model.errors import Unavailable
 from cube.model.ids import ClusterId, NodeId
 from cube.ports.datagrams import Datagrams

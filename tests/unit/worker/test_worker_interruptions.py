@@ -9,10 +9,10 @@ from cube.model.launch import Observation, RunState
 from cube.model.lifecycle import INTERRUPTED, TaskState
 from cube.model.reasons import with_exit_code
 from cube.model.spec import JobType, RestartCondition, RestartPolicy
-from cube.worker.adopt import local_of
-from cube.worker.endings import cause_of
-from cube.worker.inputs import AssignedTask
-from cube.worker.settings import WorkerSettings
+from cube.worker.core.adopt import local_of
+from cube.worker.core.endings import cause_of
+from cube.worker.core.inputs import AssignedTask
+from cube.worker.core.settings import WorkerSettings
 from tests.fakes.worker_world import NODE, World, in_world
 from tests.virtual_time import VirtualClock
 

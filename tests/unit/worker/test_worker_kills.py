@@ -5,8 +5,8 @@ from __future__ import annotations
 import itertools
 
 from cube.model.lifecycle import Health, TaskState
-from cube.worker.kills import GAP_MS, GAP_MS_MAX, QUIET_MS, Kills
-from cube.worker.settings import WorkerSettings
+from cube.worker.core.kills import GAP_MS, GAP_MS_MAX, QUIET_MS, Kills
+from cube.worker.core.settings import WorkerSettings
 from tests.fakes.worker_world import NODE, PORTS, World, in_world, tcp_check
 
 

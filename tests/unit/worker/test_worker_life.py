@@ -14,8 +14,8 @@ from cube.model.spec import (
     RestartCondition,
     RestartPolicy,
 )
-from cube.worker.local_task import Phase
-from cube.worker.settings import WorkerSettings
+from cube.worker.core.local_task import Phase
+from cube.worker.core.settings import WorkerSettings
 from tests.fakes.driver import FakeDriver, FakeHost
 from tests.fakes.worker_world import CLUSTER, NODE, PORTS, World, in_world, tcp_check
 from tests.virtual_time import VirtualClock

@@ -13,10 +13,10 @@ from cube.model.launch import Observation, RunState
 from cube.model.lifecycle import Desired, TaskState
 from cube.model.spec import CheckSpec, CheckType, GroupSpec, JobType, Protocol
 from cube.model.task import Task, TaskPort
-from cube.worker import inputs as i
-from cube.worker import instructions as do
-from cube.worker.machine import Worker
-from cube.worker.settings import WorkerSettings
+from cube.worker.core import inputs as i
+from cube.worker.core import instructions as do
+from cube.worker.core.machine import Worker
+from cube.worker.core.settings import WorkerSettings
 from tests import builders
 
 S = TaskState

@@ -23,9 +23,15 @@ from cube.model.spec import (
 )
 from cube.model.stored import StoredKind, StoredRef
 from cube.model.task import HistoryEntry, TaskPort
-from cube.worker.health import CheckState, adopted_checks, changed_checks, fresh_checks, overall
-from cube.worker.launch import LaunchRefused, LocalNode, build_launch
-from cube.worker.restart import Final, RestartAfter, after_end, restart_times, spread_ms
+from cube.worker.core.health import (
+    CheckState,
+    adopted_checks,
+    changed_checks,
+    fresh_checks,
+    overall,
+)
+from cube.worker.core.launch import LaunchRefused, LocalNode, build_launch
+from cube.worker.core.restart import Final, RestartAfter, after_end, restart_times, spread_ms
 from tests import builders
 from tests.unit.worker.test_worker_machine import make_task
 

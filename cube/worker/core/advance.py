@@ -11,7 +11,7 @@ from cube.model.checks import target_of
 from cube.model.lifecycle import PARTNER_CHANGED, TaskState
 from cube.model.reasons import TaskReason
 from cube.model.spec import CheckType
-from cube.worker.endings import (
+from cube.worker.core.endings import (
     end_as_asked,
     fail_attempt,
     finish,
@@ -19,11 +19,11 @@ from cube.worker.endings import (
     restart,
     shutdown_delay_ms,
 )
-from cube.worker.health import CheckState
-from cube.worker.instructions import Cancel, Inspect, Kill, Prepare, Probe, Remove, Start, Stop
-from cube.worker.launch import LaunchRefused, build_launch
-from cube.worker.local_task import BEFORE_ENDING, Cause, LocalTask, Phase, first_health
-from cube.worker.step import StepContext
+from cube.worker.core.health import CheckState
+from cube.worker.core.instructions import Cancel, Inspect, Kill, Prepare, Probe, Remove, Start, Stop
+from cube.worker.core.launch import LaunchRefused, build_launch
+from cube.worker.core.local_task import BEFORE_ENDING, Cause, LocalTask, Phase, first_health
+from cube.worker.core.step import StepContext
 
 # Task.reason while one that needs a lease is not started for want of it.
 NO_LEASE = TaskReason.NO_LEASE

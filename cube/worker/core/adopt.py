@@ -10,12 +10,12 @@ from cube.model.launch import Observation, RunState
 from cube.model.lifecycle import ENDED, Health, TaskState
 from cube.model.spec import GroupSpec, JobType
 from cube.model.task import Task
-from cube.worker.answers import look, on_running
-from cube.worker.health import adopted_checks, hears_image
-from cube.worker.inputs import AssignedTask
-from cube.worker.local_task import LocalTask, Phase, view_of
-from cube.worker.restart import restart_times
-from cube.worker.step import StepContext
+from cube.worker.core.answers import look, on_running
+from cube.worker.core.health import adopted_checks, hears_image
+from cube.worker.core.inputs import AssignedTask
+from cube.worker.core.local_task import LocalTask, Phase, view_of
+from cube.worker.core.restart import restart_times
+from cube.worker.core.step import StepContext
 
 # Of a task whose template nobody has: it is stopped by the signal that its container was made with.
 _FORGOTTEN = GroupSpec(stop_signal="")

@@ -12,6 +12,7 @@ from cube.cluster.cluster_clock import ClusterClock
 from cube.cluster.leader_clock import DOUBT_MS, LeaderClock
 from cube.cluster.proposer import Propose
 from cube.cluster.state_feed import ChangeTracker, StateFeed
+from cube.manager.level_watch import LevelWatch
 from cube.model.cluster import TIME_OFF_MS, ClusterState
 from cube.model.commands import ApplyPlan, Body, CorrectTime, Noop, RaiseLevel, SetNodeStatus
 from cube.model.errors import OutcomeUnknown, Unavailable
@@ -25,7 +26,6 @@ from cube.scheduler.cron import decided_again
 from cube.scheduler.liveness import Liveness
 from cube.scheduler.plan import Scheduler
 from cube.scheduler.plan_draft import Plan
-from cube.services.level_watch import LevelWatch
 from cube.statemachine.timekeeping import has_deadlines
 
 TICK_MS = 250  # node liveness is looked at this often; plans also follow every change of state

@@ -5,12 +5,12 @@ from __future__ import annotations
 from collections.abc import Callable
 
 from cube.model.ids import TaskId
-from cube.worker.health import CheckState
-from cube.worker.instructions import DriverInstruction, Instruction, Probe, Recover
-from cube.worker.launch import LocalNode
-from cube.worker.lease import Lease
-from cube.worker.local_task import LocalTask
-from cube.worker.settings import WorkerSettings
+from cube.worker.core.health import CheckState
+from cube.worker.core.instructions import DriverInstruction, Instruction, Probe, Recover
+from cube.worker.core.launch import LocalNode
+from cube.worker.core.lease import Lease
+from cube.worker.core.local_task import LocalTask
+from cube.worker.core.settings import WorkerSettings
 
 
 class StepContext:

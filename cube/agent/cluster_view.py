@@ -16,6 +16,10 @@ from cube.cluster.readiness import Readiness
 from cube.cluster.silent_voters import without_quorum
 from cube.cluster.state_feed import StateFeed
 from cube.images.core.blob_placement import room_warning
+from cube.manager.dry_run import Foreseeable, dry_run
+from cube.manager.leader_loop import LeaderLoop
+from cube.manager.suggestions import why
+from cube.manager.voter_loop import VoterLoop
 from cube.model.audit import AuditNote
 from cube.model.cluster import ClusterState, Node
 from cube.model.commands import Body
@@ -34,10 +38,6 @@ from cube.ports.node_gc import NodeGc
 from cube.scheduler.liveness import brake_of
 from cube.scheduler.why import explain
 from cube.scheduler.why_nodes import explain_silent, restarts, silent_drivers
-from cube.services.dry_run import Foreseeable, dry_run
-from cube.services.leader_loop import LeaderLoop
-from cube.services.suggestions import why
-from cube.services.voter_loop import VoterLoop
 from cube.sites.core.certificate_status import explain_certificates
 from cube.sites.core.proxy_job import explain_sites
 from cube.statemachine.divergence import replica_warnings

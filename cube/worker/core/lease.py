@@ -7,7 +7,7 @@ from when it heard one, and longer (scheduler/singleton.py). At its end the task
 
 from __future__ import annotations
 
-from cube.worker.local_task import LocalTask, Phase
+from cube.worker.core.local_task import LocalTask, Phase
 
 _MAY_BE_RUNNING = frozenset({Phase.STARTING, Phase.RUNNING})
 

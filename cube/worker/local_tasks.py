@@ -18,8 +18,8 @@ from cube.ports.driver import Driver
 from cube.ports.images import ImageStore
 from cube.ports.session import Session
 from cube.ports.volumes import VolumeStore
-from cube.services.checks import CheckAnswers
-from cube.services.usage_history import UsageHistory
+from cube.worker.checks import CheckAnswers
+from cube.worker.usage_history import UsageHistory
 
 log = logging.getLogger(__name__)
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 import errno
 import socket
 
-from cube.adapters.descriptors import is_lack
+from cube.host.descriptors import is_lack
 from cube.model.errors import DriverFailed
 from cube.model.spec import Protocol
 

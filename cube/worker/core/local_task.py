@@ -13,8 +13,8 @@ from cube.model.lifecycle import Desired, Health, TaskState
 from cube.model.reasons import IMAGE_CHECK
 from cube.model.spec import GroupSpec, JobType
 from cube.model.task import Task
-from cube.worker.health import CheckState
-from cube.worker.kills import Kills
+from cube.worker.core.health import CheckState
+from cube.worker.core.kills import Kills
 
 
 class Phase(enum.Enum):

@@ -7,6 +7,7 @@ from collections.abc import Iterable
 
 import msgspec
 
+from cube.manager.simulation import Simulation
 from cube.model import commands as c
 from cube.model.cluster import ClusterState, Job
 from cube.model.dryrun import DryRun, GroupEffect, JobEffect, Move
@@ -17,7 +18,6 @@ from cube.model.outcome import JobAccepted, Rejected, RejectReason
 from cube.model.task import Task
 from cube.scheduler.restart import completed_by_itself
 from cube.scheduler.why import explain, explain_job
-from cube.services.simulation import Simulation
 
 NEW_JOB = JobId("dry-run")  # an id that no job has: they are UUIDs
 

@@ -23,14 +23,14 @@ from cube.ports.clock import Clock
 from cube.ports.driver import Driver
 from cube.ports.host_ports import HostPorts
 from cube.ports.prober import Prober
-from cube.services.checks import named, run_check
-from cube.services.launch_networks import LaunchNetworks
-from cube.services.port_tests import PortTests
 from cube.trust.stored_values import StoredValues
-from cube.worker import inputs as i
-from cube.worker import instructions as do
-from cube.worker.launch import with_app_limits
-from cube.worker.machine import Worker
+from cube.worker.checks import named, run_check
+from cube.worker.core import inputs as i
+from cube.worker.core import instructions as do
+from cube.worker.core.launch import with_app_limits
+from cube.worker.core.machine import Worker
+from cube.worker.launch_networks import LaunchNetworks
+from cube.worker.port_checks import PortTests
 
 HINTS_MAX = 4_096  # inputs waiting, above which hints are dropped: a resync makes up for them
 INPUTS_PER_STEP_MAX = 512  # a burst must not hold the loop up

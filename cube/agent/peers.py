@@ -6,6 +6,7 @@ from collections.abc import Callable
 
 import msgspec
 
+from cube.agent.cluster_view import ClusterView
 from cube.cluster.state_digests import StateDigests
 from cube.model.errors import BadPacket, Unavailable
 from cube.model.ids import NodeId
@@ -13,7 +14,6 @@ from cube.ports.cluster import BootstrapView, JoinGrant, JoinRequest, LogRequest
 from cube.ports.log import LEARNERS_MAX, Log, Progress, RaftRole
 from cube.ports.remote import NodeRemoved, Redirected
 from cube.ports.trust import EnrolGrant, EnrolRefusal, EnrolRequest, bootstrap_purpose
-from cube.services.cluster_view import ClusterView
 from cube.statemachine.divergence import Judged, StateDigest
 from cube.trust.joining.certificates import EnrolDesk
 

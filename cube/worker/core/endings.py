@@ -25,9 +25,9 @@ from cube.model.lifecycle import (
 )
 from cube.model.reasons import StopReason, gave_up, restarting
 from cube.model.units import format_duration, format_size
-from cube.worker.local_task import Cause, LocalTask, Phase, first_health
-from cube.worker.restart import Final, after_end
-from cube.worker.step import StepContext
+from cube.worker.core.local_task import Cause, LocalTask, Phase, first_health
+from cube.worker.core.restart import Final, after_end
+from cube.worker.core.step import StepContext
 
 # What shells and the container's init mean by these; a program may mean something else.
 _SHELL_CODES = {126: "a command that cannot be executed?", 127: "command not found?"}

@@ -16,8 +16,8 @@ from cube.ports.clock import Clock
 from cube.ports.cluster import CheckAnswer
 from cube.ports.driver import Driver
 from cube.ports.prober import Prober
-from cube.worker.inputs import ProbeResult
-from cube.worker.instructions import Probe
+from cube.worker.core.inputs import ProbeResult
+from cube.worker.core.instructions import Probe
 
 MESSAGE_CHARS_MAX = 200  # of a check's output in a task's message
 # Last answers that are remembered, of the checks that answered last: ten of each of 400 tasks, 1 MB.

@@ -7,6 +7,7 @@ from collections.abc import Iterable, Sequence
 
 import msgspec
 
+from cube.manager.simulation import Simulation
 from cube.model import commands as c
 from cube.model.cluster import ClusterState, Job
 from cube.model.explain import Explanation, ExplanationKind
@@ -17,7 +18,6 @@ from cube.scheduler.reconcile import reconcile
 from cube.scheduler.suggest import UNDO, Remedy, candidates
 from cube.scheduler.why import explain, explain_job
 from cube.scheduler.work import PlacementRequest
-from cube.services.simulation import Simulation
 
 SUGGESTIONS_MAX = 5  # told of each explanation: more is no help
 OF_A_KIND_MAX = 2  # told: so that there is a choice between kinds of changes

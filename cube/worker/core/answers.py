@@ -17,19 +17,19 @@ from cube.model.lifecycle import ENDED, NO_FAILURES, UNHEALTHY, Health, TaskStat
 from cube.model.reasons import IMAGE_CHECK, StopReason, TaskReason, restarted
 from cube.model.refusals import OF_NODE, PASSING
 from cube.model.spec import OnCheckFailure
-from cube.worker.advance import on_prepared
-from cube.worker.endings import cause_of, conclude, end_message, fail_attempt, finish, settle
-from cube.worker.health import (
+from cube.worker.core.advance import on_prepared
+from cube.worker.core.endings import cause_of, conclude, end_message, fail_attempt, finish, settle
+from cube.worker.core.health import (
     CheckState,
     fresh_checks,
     hears_image,
     image_check,
     overall,
 )
-from cube.worker.inputs import CANCELLED, InstructionFailed, ProbeResult
-from cube.worker.kills import Kills
-from cube.worker.local_task import Cause, LocalTask, Phase
-from cube.worker.step import StepContext
+from cube.worker.core.inputs import CANCELLED, InstructionFailed, ProbeResult
+from cube.worker.core.kills import Kills
+from cube.worker.core.local_task import Cause, LocalTask, Phase
+from cube.worker.core.step import StepContext
 
 
 def on_done(local: LocalTask, seen: Observation | None, digest: str, step: StepContext) -> None:

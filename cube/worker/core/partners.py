@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Iterable
 
 from cube.model.spec import JobType
-from cube.worker.local_task import LocalTask, Phase
+from cube.worker.core.local_task import LocalTask, Phase
 
 
 def is_partner(other: LocalTask, follower: LocalTask) -> bool:

@@ -7,11 +7,11 @@ import errno
 import socket
 from collections.abc import Mapping
 
-from cube.adapters import port_users
-from cube.adapters.host_ports import port_free
 from cube.model.network import RANGES
 from cube.model.spec import Protocol
 from cube.network.adapters.linux.dns_fallback import NAMES_PORT
+from cube.worker.adapters import port_users
+from cube.worker.adapters.host_ports import port_free
 
 Port = tuple[Protocol, int]
 EVERYWHERE = "0.0.0.0"

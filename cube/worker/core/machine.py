@@ -18,19 +18,19 @@ from cube.model.ids import ClusterId, NodeId, TaskId
 from cube.model.launch import Observation, RunState
 from cube.model.lifecycle import TaskState
 from cube.model.task import Task
-from cube.worker import inputs as i
-from cube.worker.adopt import adopt, compare, local_of, stray_of
-from cube.worker.advance import advance
-from cube.worker.answers import on_done, on_failed, on_probe, say_health
-from cube.worker.endings import finish
-from cube.worker.health import changed_checks
-from cube.worker.instructions import Instruction, WakeAt
-from cube.worker.launch import LocalNode
-from cube.worker.local_task import LocalTask, Phase
-from cube.worker.partners import is_partner, partner_now
-from cube.worker.reports import ReportQueue
-from cube.worker.settings import WorkerSettings
-from cube.worker.step import StepContext
+from cube.worker.core import inputs as i
+from cube.worker.core.adopt import adopt, compare, local_of, stray_of
+from cube.worker.core.advance import advance
+from cube.worker.core.answers import on_done, on_failed, on_probe, say_health
+from cube.worker.core.endings import finish
+from cube.worker.core.health import changed_checks
+from cube.worker.core.instructions import Instruction, WakeAt
+from cube.worker.core.launch import LocalNode
+from cube.worker.core.local_task import LocalTask, Phase
+from cube.worker.core.partners import is_partner, partner_now
+from cube.worker.core.reports import ReportQueue
+from cube.worker.core.settings import WorkerSettings
+from cube.worker.core.step import StepContext
 
 
 class _DriverRecord(msgspec.Struct):

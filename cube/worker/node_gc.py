@@ -10,7 +10,7 @@ from cube.images.image_gc_loop import ImageGc
 from cube.model.cluster import ClusterState
 from cube.model.errors import DriverFailed
 from cube.model.node_gc import Cleaned, ImageVerdict, OutputVerdict, Waste
-from cube.services.output_gc import OutputGc
+from cube.worker.output_gc import OutputGc
 
 CLEAN_S = 10.0  # one answer: much less than a client, or another node, waits for one
 NOT_YET = "this node is still catching up with its cluster"

@@ -5,7 +5,7 @@ import asyncio
 import aiohttp
 from yarl import URL
 
-from cube.adapters.descriptors import is_lack
+from cube.host.descriptors import is_lack
 from cube.model.units import format_duration
 from cube.ports.prober import RESPONSE_BYTES_MAX, Probed
 

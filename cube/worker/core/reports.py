@@ -16,9 +16,9 @@ from cube.model.commands import REPORTS_MAX, TaskReport
 from cube.model.ids import TaskId
 from cube.model.lifecycle import ENDED, Desired, Health, TaskState, may_move
 from cube.model.task import Task
-from cube.worker.instructions import Report
-from cube.worker.local_task import LocalTask
-from cube.worker.settings import WorkerSettings
+from cube.worker.core.instructions import Report
+from cube.worker.core.local_task import LocalTask
+from cube.worker.core.settings import WorkerSettings
 
 MINUTE_MS = 60_000
 LOOP_RESTARTS = 2  # in place, within the restart policy's window: from then on it is a crash loop

@@ -1,1 +1,0 @@
-"""Each outside library, and the operating system, behind a port. See DESIGN.md."""

@@ -1,1 +1,0 @@
-"""asyncio loops: one machine, one owner task, bounded queues each. See DESIGN.md."""
