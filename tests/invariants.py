@@ -21,7 +21,7 @@ from cube.model.tally import tally_of
 from cube.model.task import EXECS_MAX, HISTORY_MAX
 from cube.model.trust import GOSSIP_KEYS_MAX, HASH_BYTES, REMOVED_NODES_MAX, TOKENS_MAX
 from cube.model.volumes import records_of, written_by
-from cube.statemachine import deployments
+from cube.statemachine.handlers import deployments
 
 
 def violations(state: ClusterState) -> list[str]:

@@ -36,12 +36,12 @@ from cube.ports.cluster import AppliedEvents, LocalTasks, MemberView, Proposed, 
 from cube.ports.log import Log, LogStatus, Progress, RaftRole
 from cube.ports.node_gc import NodeGc
 from cube.scheduler.liveness import brake_of
-from cube.scheduler.why import explain
-from cube.scheduler.why_nodes import explain_silent, restarts, silent_drivers
+from cube.scheduler.why.explain import explain
+from cube.scheduler.why.nodes import explain_silent, restarts, silent_drivers
 from cube.sites.core.certificate_status import explain_certificates
 from cube.sites.core.proxy_job import explain_sites
 from cube.statemachine.divergence import replica_warnings
-from cube.statemachine.rotation import behind
+from cube.statemachine.handlers.rotation import behind
 
 # A new leader's first message comes at once.
 SUCCESSOR_S = 2.0

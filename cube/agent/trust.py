@@ -29,7 +29,7 @@ from cube.model.trust import (
     NodeRole,
     key_id,
 )
-from cube.statemachine.rotation import objection
+from cube.statemachine.handlers.rotation import objection
 from cube.trust.adapters.authority import (
     X509Certificates,
     certificate_facts,

@@ -1,7 +1,7 @@
 """What a token of one application may ask, and the part of the state that it sees.
 
 Handlers read `Call.state`, which is `view_for` of the state for such a token. Writes are decided by
-cube.statemachine.apps.
+cube.statemachine.handlers.apps.
 """
 
 from __future__ import annotations

@@ -18,7 +18,7 @@ from cube.api.tracing import REQUEST
 from cube.model import commands as c
 from cube.model.audit import TEXT_CHARS_MAX, AuditNote
 from cube.model.sessions import one_line
-from cube.statemachine.audit import DONE, REFUSED, UNKNOWN
+from cube.statemachine.handlers.audit import DONE, REFUSED, UNKNOWN
 
 # By method and path; a test compares them with the routes. Empty: it changes nothing, or is a part of what
 # another request completes.

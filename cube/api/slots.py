@@ -22,7 +22,7 @@ from cube.model.task import Task
 from cube.model.taskids import JobTaskIds
 from cube.model.views.jobs import GroupCounts
 from cube.scheduler import dependencies, filters
-from cube.scheduler.quick_look import one_task_a_slot
+from cube.scheduler.precheck import one_task_a_slot
 from cube.scheduler.restart import Next, past_of, up_to_date
 
 SUMMARIES_MAX = 2_000  # jobs of whom only counts are kept

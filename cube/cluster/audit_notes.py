@@ -18,7 +18,7 @@ from cube.model.audit import AuditNote
 from cube.model.commands import Noop
 from cube.model.ids import CommandId, NodeId
 from cube.ports.clock import Clock
-from cube.statemachine.audit import REFUSED
+from cube.statemachine.handlers.audit import REFUSED
 
 WINDOW_MS = 60_000
 # In a window, one by one; the rest is counted. What was refused has a small part of its own: nobody hides

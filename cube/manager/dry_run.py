@@ -17,7 +17,7 @@ from cube.model.levels import usable
 from cube.model.outcome import JobAccepted, Rejected, RejectReason
 from cube.model.task import Task
 from cube.scheduler.restart import completed_by_itself
-from cube.scheduler.why import explain, explain_job
+from cube.scheduler.why.explain import explain, explain_job
 
 NEW_JOB = JobId("dry-run")  # an id that no job has: they are UUIDs
 

@@ -26,7 +26,7 @@ from cube.scheduler.cron import decided_again
 from cube.scheduler.liveness import Liveness
 from cube.scheduler.plan import Scheduler
 from cube.scheduler.plan_draft import Plan
-from cube.statemachine.timekeeping import has_deadlines
+from cube.statemachine.handlers.timekeeping import has_deadlines
 
 TICK_MS = 250  # node liveness is looked at this often; plans also follow every change of state
 COALESCE_MS = 5  # reports and submissions of a burst make one plan

@@ -20,7 +20,7 @@ from cube.model.outcome import Done, Outcome, PlanApplied
 from cube.model.spec import JobType
 from cube.model.task import Task
 from cube.scheduler.plan import Scheduler
-from cube.scheduler.quick_look import draining_nodes
+from cube.scheduler.precheck import draining_nodes
 from cube.scheduler.reconcile import reconcile
 from cube.scheduler.restart import up_to_date
 from cube.scheduler.work import WaitCause

@@ -15,8 +15,8 @@ from cube.model.outcome import Rejected
 from cube.model.task import Task
 from cube.scheduler import filters
 from cube.scheduler.reconcile import reconcile
-from cube.scheduler.suggest import UNDO, Remedy, candidates
-from cube.scheduler.why import explain, explain_job
+from cube.scheduler.why.explain import explain, explain_job
+from cube.scheduler.why.suggest import UNDO, Remedy, candidates
 from cube.scheduler.work import PlacementRequest
 
 SUGGESTIONS_MAX = 5  # told of each explanation: more is no help
@@ -34,7 +34,7 @@ class Tried(msgspec.Struct, frozen=True):
 
 
 def why(state: ClusterState, now_ms: int, job_name: str) -> list[Explanation]:
-    """As scheduler.why.explain, with suggestions that help."""
+    """As scheduler.why.explain.explain, with suggestions that help."""
     found = explain(state, now_ms, job_name)
     job = state.job_named(job_name)
     if job is None or not any(

@@ -55,8 +55,8 @@ class ClusterSettings(msgspec.Struct, frozen=True):
     """
 
     policy: PlacementPolicy = PlacementPolicy.EPVM
-    preemption: bool = False  # important jobs take the room of others (scheduler.preempt)
-    rebalance: bool = False  # after a node joins (scheduler.rebalance)
+    preemption: bool = False  # important jobs take the room of others (scheduler.placement.preempt)
+    rebalance: bool = False  # after a node joins (scheduler.placement.rebalance)
     finished_per_slot: int = 5  # what a person looks at (Swarm's --task-history-limit)
     finished_for_ms: int = 0
     finished_beyond_ms: int = 600_000  # long enough to read their logs

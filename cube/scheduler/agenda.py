@@ -16,7 +16,7 @@ from cube.model.events import DeploymentEvent, Event, JobEvent, NodeEvent, TaskE
 from cube.model.ids import JobId, NodeId
 from cube.scheduler.misplaced import WellPlaced
 from cube.scheduler.plan_draft import PlanDraft
-from cube.scheduler.quick_look import draining_nodes, quick_look
+from cube.scheduler.precheck import draining_nodes, quick_look
 from cube.scheduler.work import JobWork
 
 # Groups that a plan finds places for, and looks at tasks, of about a microsecond each (a job is looked

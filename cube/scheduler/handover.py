@@ -17,7 +17,7 @@ from cube.model.ids import JobId, NodeId
 from cube.model.task import Task
 from cube.model.volumes import written_by
 from cube.scheduler import singleton
-from cube.scheduler.preempt import HELD_UNTIL_MS
+from cube.scheduler.placement.preempt import HELD_UNTIL_MS
 from cube.scheduler.work import PlacementRequest
 
 

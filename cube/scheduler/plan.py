@@ -13,18 +13,18 @@ from cube.model.commands import ApplyPlan
 from cube.model.events import Event
 from cube.model.ids import NodeId
 from cube.model.reasons import PREEMPTED
-from cube.scheduler import rebalance
 from cube.scheduler.agenda import Agenda
 from cube.scheduler.handover import Writers
+from cube.scheduler.placement import rebalance
+from cube.scheduler.placement.preempt import Preemption, respecting
 from cube.scheduler.plan_draft import Plan, PlanDraft
-from cube.scheduler.preempt import Preemption, respecting
 from cube.scheduler.reconcile import reconcile
 from cube.scheduler.work import PlacementRequest, Promised
 
 if TYPE_CHECKING:
-    from cube.scheduler.mirror import Mirror
-    from cube.scheduler.place import Placer
-    from cube.scheduler.vector import Demand
+    from cube.scheduler.placement.mirror import Mirror
+    from cube.scheduler.placement.place import Placer
+    from cube.scheduler.placement.vector import Demand
 
 
 class Scheduler:
@@ -103,8 +103,8 @@ class Scheduler:
             )
 
     def _placer(self, state: ClusterState, seed: str, ahead: ApplyPlan | None = None) -> Placer:
-        from cube.scheduler.mirror import Mirror  # numpy: only where a node plans
-        from cube.scheduler.place import Placer
+        from cube.scheduler.placement.mirror import Mirror  # numpy: only where a node plans
+        from cube.scheduler.placement.place import Placer
 
         if self._mirror is None:
             self._mirror = Mirror()

@@ -13,7 +13,7 @@ from cube.model.ids import NodeId, TaskId
 from cube.scheduler.work import JobWork, PlacementRequest
 
 if TYPE_CHECKING:
-    from cube.scheduler.place import Picks
+    from cube.scheduler.placement.place import Picks
 
 PLAN_BYTES_MAX = 256 * 1024  # of an encoded ApplyPlan: one log entry, a quarter of the longest
 # Placements of one plan: they bound how long a leader is held up.

@@ -19,12 +19,14 @@ from cube.model.restarts import AnnounceRestart
 from cube.model.trust import RevokeTokens
 from cube.model.units import format_size
 from cube.model.volumes import RelocateVolume
-from cube.statemachine import (
+from cube.statemachine.actors import announce, announce_leader
+from cube.statemachine.draft import Draft
+from cube.statemachine.handlers import (
     apps,
     certificates,
     deployments,
     jobs,
-    jointokens,
+    join_tokens,
     levels,
     network,
     nodes,
@@ -39,9 +41,7 @@ from cube.statemachine import (
     trust,
     volumes,
 )
-from cube.statemachine.actors import announce, announce_leader
-from cube.statemachine.audit import audited
-from cube.statemachine.draft import Draft
+from cube.statemachine.handlers.audit import audited
 
 # That a spec takes more with another `count`: above the limit jobs can be scaled.
 COUNT_BYTES_MAX = 16
@@ -134,7 +134,7 @@ def _dispatch(draft: Draft, body: c.Body) -> Outcome:
         case c.InitTrust():
             return trust.init(draft, body)
         case c.RotateJoinToken() | c.CreateJoinToken() | c.UseJoinToken() | c.RemoveJoinToken():
-            return jointokens.change(draft, body)
+            return join_tokens.change(draft, body)
         case c.CreateToken():
             return trust.create_token(draft, body)
         case ChangeApp():

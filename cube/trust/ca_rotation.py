@@ -1,6 +1,6 @@
 """The cluster goes over to another CA and another cluster key: this node's part, and the leader's.
 
-`cube.statemachine.rotation` says what each phase waits for. The new cluster key is in no log: nodes that
+`cube.statemachine.handlers.rotation` says what each phase waits for. The new cluster key is in no log: nodes that
 have it hand it to those that have not, at the address where the node is registered, once it has shown
 that it is this node. Nobody is given it for asking.
 """
@@ -30,7 +30,7 @@ from cube.model.stored import Stored, StoredVersion
 from cube.model.trust import NodeKeys, TrustState, key_id
 from cube.ports.clock import Clock
 from cube.ports.cluster import Proposed
-from cube.statemachine.rotation import behind, sealed_otherwise
+from cube.statemachine.handlers.rotation import behind, sealed_otherwise
 from cube.trust.joining.certificates import CA_KEY_PURPOSE
 from cube.trust.joining.keyring import Keyring, OpenEnvelope
 from cube.trust.joining.token_issuer import KeyringTokenIssuer

@@ -215,7 +215,7 @@ async def at_most(count: int, jobs: Sequence[Callable[[], Awaitable[object]]]) -
 
 async def warm_up() -> None:
     """As an agent's (cube.agent): numpy takes a tenth of a second."""
-    await asyncio.to_thread(importlib.import_module, "cube.scheduler.place")
+    await asyncio.to_thread(importlib.import_module, "cube.scheduler.placement.place")
 
 
 class Leader:

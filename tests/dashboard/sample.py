@@ -15,7 +15,7 @@ from cube.model.launch import DriverInfo
 from cube.model.lifecycle import Desired, Health, NodeStatus, TaskState
 from cube.model.resources import Resources
 from cube.model.task import Task
-from cube.scheduler import why
+from cube.scheduler.why import explain as why
 from tests.builders import node_facts
 from tests.fakes.cluster import FakeCluster
 from tests.fakes.scheduler_cluster import Cluster

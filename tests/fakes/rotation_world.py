@@ -17,7 +17,7 @@ from cube.model.rotation import NodeKeyFacts, ca_id
 from cube.model.stored import StoredKind
 from cube.model.trust import NodeKeys, key_id
 from cube.statemachine.apply import apply
-from cube.statemachine.rotation import objection
+from cube.statemachine.handlers.rotation import objection
 from cube.trust.adapters.authority import X509Certificates
 from cube.trust.adapters.envelope import open_envelope, seal_envelope
 from cube.trust.ca_rotation import CaRotations, to_be_given_the_key

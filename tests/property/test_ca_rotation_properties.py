@@ -11,7 +11,7 @@ from hypothesis import strategies as st
 from cube.model.ids import NodeId
 from cube.model.stored import StoredKind, StoredRef
 from cube.model.trust import GossipKey, key_id
-from cube.statemachine.rotation import objection
+from cube.statemachine.handlers.rotation import objection
 from cube.trust.adapters.envelope import open_envelope
 from tests.examples import examples
 from tests.fakes.rotation_world import NAMES, OLD_CA, OLD_KEY, World, opens

@@ -40,7 +40,7 @@ from cube.model.spec import (
 from cube.model.task import Task
 from cube.scheduler.plan import Scheduler
 from cube.scheduler.restart import completed_by_itself
-from cube.scheduler.why import explain
+from cube.scheduler.why.explain import explain
 from tests.builders import Machine, facts, group, job
 from tests.examples import examples
 from tests.invariants import violations

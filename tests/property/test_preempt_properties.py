@@ -15,8 +15,8 @@ from cube.model.lifecycle import Desired, TaskState
 from cube.model.resources import Resources
 from cube.model.spec import GroupSpec, JobSpec, JobType, UpdatePolicy
 from cube.model.task import Task
+from cube.scheduler.placement.preempt import DELTA, VICTIMS_MAX, Preemption
 from cube.scheduler.plan import Scheduler
-from cube.scheduler.preempt import DELTA, VICTIMS_MAX, Preemption
 from cube.scheduler.work import PlacementRequest
 from tests.builders import Machine, facts, group, job
 from tests.examples import examples

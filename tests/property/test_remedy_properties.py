@@ -11,8 +11,8 @@ from cube.manager.simulation import Simulation
 from cube.manager.suggestions import tried
 from cube.model.cluster import ClusterState
 from cube.scheduler.reconcile import reconcile
-from cube.scheduler.suggest import candidates
-from cube.scheduler.why import explain
+from cube.scheduler.why.explain import explain
+from cube.scheduler.why.suggest import candidates
 from tests.examples import examples
 from tests.property.test_dry_run_properties import World, some_job, some_past
 

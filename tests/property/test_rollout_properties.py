@@ -28,7 +28,7 @@ from cube.model.spec import (
 )
 from cube.model.task import Task
 from cube.scheduler.misplaced import WellPlaced
-from cube.scheduler.quick_look import draining_nodes, quick_look
+from cube.scheduler.precheck import draining_nodes, quick_look
 from cube.scheduler.reconcile import reconcile
 from cube.scheduler.work import JobWork
 from tests.builders import group

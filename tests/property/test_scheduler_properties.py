@@ -38,12 +38,12 @@ from cube.model.spec import (
     ReschedulePolicy,
 )
 from cube.scheduler import agenda, plan_draft
-from cube.scheduler.mirror import Mirror
-from cube.scheduler.place import Placer
+from cube.scheduler.placement.mirror import Mirror
+from cube.scheduler.placement.place import Placer
 from cube.scheduler.plan import Scheduler
 from cube.scheduler.plan_draft import PLAN_BYTES_MAX, PLANNED_MAX, Plan
 from cube.scheduler.reconcile import reconcile
-from cube.scheduler.why import explain
+from cube.scheduler.why.explain import explain
 from cube.scheduler.work import PlacementRequest
 from tests.builders import Machine, facts, group, job
 from tests.examples import examples

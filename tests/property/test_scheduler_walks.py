@@ -27,11 +27,11 @@ from cube.model.spec import (
 )
 from cube.scheduler import filters, score
 from cube.scheduler.filters import NodeSelector
-from cube.scheduler.mirror import NO_PLACE, Mirror
-from cube.scheduler.node_scores import scores_for
-from cube.scheduler.place import Placer
+from cube.scheduler.placement.mirror import NO_PLACE, Mirror
+from cube.scheduler.placement.node_scores import scores_for
+from cube.scheduler.placement.place import Placer
+from cube.scheduler.placement.vector import Demand, policy_cost, power, share
 from cube.scheduler.plan import Scheduler
-from cube.scheduler.vector import Demand, policy_cost, power, share
 from tests.builders import Machine, facts, group, job
 from tests.examples import examples
 from tests.invariants import violations

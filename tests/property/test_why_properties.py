@@ -14,7 +14,7 @@ from cube.model.explain import Explanation, ExplanationKind
 from cube.model.lifecycle import Health, NodeStatus, TaskState
 from cube.model.spec import CheckSpec, CheckType, ReschedulePolicy, UpdatePolicy
 from cube.model.task import Task
-from cube.scheduler.why import explain
+from cube.scheduler.why.explain import explain
 from tests.examples import examples
 from tests.fakes.scheduler_cluster import Cluster, web
 
@@ -97,8 +97,8 @@ def test_what_is_planned_is_never_called_a_failure(steps: list[tuple[str, int]])
 
 def test_a_younger_run_that_replaces_an_older_one_is_no_failure() -> None:
     """Its tasks wait until the older run's have ended."""
-    from cube.scheduler.why_empty import waiting
-    from cube.scheduler.why_group import GroupView
+    from cube.scheduler.why.empty_slots import waiting
+    from cube.scheduler.why.group import GroupView
     from cube.scheduler.work import WaitCause, Waiting
 
     cluster = Cluster("a")

@@ -20,7 +20,7 @@ from cube.model.ids import CommandId
 from cube.ports.log import RaftRole
 from cube.scheduler import liveness, rollout, singleton
 from cube.scheduler.agenda import Agenda
-from cube.statemachine import nodes, plans, runs
+from cube.statemachine.handlers import nodes, plans, runs
 from cube.worker import worker_loop
 from cube.worker.core import answers, endings
 

@@ -11,7 +11,7 @@ from cube.api.render import rfc3339
 from cube.model.rotation import ca_id
 from cube.model.trust import DESCRIPTION_CHARS_MAX
 from cube.model.views.cluster import CaView, KeyRotation, WaitedFor
-from cube.statemachine.rotation import behind, sealed_otherwise
+from cube.statemachine.handlers.rotation import behind, sealed_otherwise
 
 
 class RotateBody(msgspec.Struct, frozen=True, forbid_unknown_fields=True):

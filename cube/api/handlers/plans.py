@@ -39,7 +39,7 @@ from cube.model.views.dry_runs import (
     NodePlanView,
     PlacementView,
 )
-from cube.statemachine.apps import free_names, not_owned
+from cube.statemachine.handlers.apps import free_names, not_owned
 
 ACTIONS = ("drain", "lose")
 STORED_MAX = GROUPS_MAX * MOUNTS_MAX  # more than a job can mount

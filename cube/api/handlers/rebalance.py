@@ -9,7 +9,7 @@ from cube.api.call import Call, Reply
 from cube.model import commands
 from cube.model.outcome import Done
 from cube.model.views.cluster import RebalanceMoveView, RebalanceStarted, RebalanceView
-from cube.scheduler.rebalance import MOVES_MAX, all_moves
+from cube.scheduler.placement.rebalance import MOVES_MAX, all_moves
 
 
 async def show_rebalance(call: Call) -> Reply[RebalanceView]:

@@ -65,7 +65,7 @@ def rollback(
 def _undone_rotations(client: Client, job: str, number: int | None) -> list[str]:
     """Return a sentence for each manually set secret that a rollback would replace by an older value."""
     *older, newest = sorted(client.versions(job), key=lambda one: one.version)
-    if number is None:  # the same choice as in cube.statemachine.jobs.roll_back
+    if number is None:  # the same choice as in cube.statemachine.handlers.jobs.roll_back
         candidates = [one for one in older if one.stable] or older
     else:
         candidates = [one for one in older if one.version == number]

@@ -10,7 +10,7 @@ from cube.model import patterns
 from cube.model.errors import BadConfig
 from cube.model.ids import JobId, NodeId
 from cube.model.spec import Constraint, Operator, Placement
-from cube.scheduler.why import explain
+from cube.scheduler.why.explain import explain
 from tests.builders import facts, group, job
 from tests.fakes.scheduler_cluster import Cluster
 

@@ -12,7 +12,7 @@ from cube.model.network import UNREACHABLE_MAX, Firewall, Mesh, PathReport
 from cube.model.path_faults import path_faults, path_warnings
 from cube.model.spec import PortSpec
 from cube.network.core.probing import broken_paths, count_misses, next_targets
-from cube.scheduler import why_network
+from cube.scheduler.why import network
 from tests.builders import job
 from tests.fakes.mesh_cluster import MeshCluster, container, mesh_facts
 
@@ -30,7 +30,7 @@ def cluster_with(*reports: PathReport | None) -> MeshCluster:
 def why(state: ClusterState) -> list[str]:
     shop = state.job_named("shop")
     assert shop is not None
-    return [f"{one.summary} {one.suggestions}" for one in why_network.explain(state, shop)]
+    return [f"{one.summary} {one.suggestions}" for one in network.explain(state, shop)]
 
 
 def test_every_peer_is_probed_in_turn_at_a_bounded_cost() -> None:

@@ -17,7 +17,7 @@ from cube.model.cluster import ClusterSettings
 from cube.model.ids import NodeId
 from cube.model.lifecycle import TaskState
 from cube.model.spec import DriverName, ReschedulePolicy, RestartPolicy
-from cube.scheduler.why import explain
+from cube.scheduler.why.explain import explain
 from tests.builders import group, job
 from tests.fakes.scheduler_cluster import Cluster, web
 from tests.fakes.worker_world import COMMIT_MS, World

@@ -22,7 +22,7 @@ from cube.model.spec import (
     UpdatePolicy,
 )
 from cube.scheduler.plan import Scheduler
-from cube.scheduler.why import explain
+from cube.scheduler.why.explain import explain
 from tests.builders import group, job
 from tests.fakes.cron_cluster import MINUTE_MS, Crontab, nightly
 from tests.fakes.scheduler_cluster import Cluster, one, web

@@ -17,7 +17,7 @@ from cube.model.spec import (
     ReschedulePolicy,
 )
 from cube.scheduler import cron
-from cube.scheduler.why import explain
+from cube.scheduler.why.explain import explain
 from cube.statemachine import snapshot
 from tests.builders import group, job
 from tests.fakes.cron_cluster import HOUR_MS, MINUTE_MS, Crontab, nightly
@@ -364,7 +364,7 @@ def test_a_deleted_job_ends_its_runs_and_leaves_nothing() -> None:
 
 
 def test_runs_do_not_count_as_jobs(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("cube.statemachine.jobs.JOBS_MAX", 2)
+    monkeypatch.setattr("cube.statemachine.handlers.jobs.JOBS_MAX", 2)
     cluster = Crontab()
     cluster.submit(nightly(overlap=Overlap.ALLOW))
     for _ in range(3):

@@ -20,7 +20,7 @@ from cube.model.spec import (
     ReschedulePolicy,
 )
 from cube.scheduler import dependencies
-from cube.scheduler.why import explain
+from cube.scheduler.why.explain import explain
 from tests.builders import START_MS, group, job
 from tests.fakes.cron_cluster import HOUR_MS, MINUTE_MS, Crontab, nightly
 from tests.fakes.scheduler_cluster import one

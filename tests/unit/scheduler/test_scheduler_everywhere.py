@@ -26,7 +26,7 @@ from cube.model.spec import (
     RestartPolicy,
     UpdatePolicy,
 )
-from cube.scheduler.why import explain
+from cube.scheduler.why.explain import explain
 from cube.statemachine.snapshot import dump, load
 from tests.builders import facts, group, job
 from tests.fakes.scheduler_cluster import Cluster

@@ -24,7 +24,7 @@ from cube.model.spec import (
     UpdatePolicy,
 )
 from cube.model.task import Task
-from cube.scheduler.why import explain
+from cube.scheduler.why.explain import explain
 from cube.statemachine.snapshot import dump, load
 from tests.builders import facts, group, job
 from tests.fakes.scheduler_cluster import Cluster

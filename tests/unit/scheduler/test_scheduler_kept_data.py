@@ -25,7 +25,7 @@ from cube.model.spec import (
 )
 from cube.model.volumeclaims import lost_volume_warnings
 from cube.model.volumes import RelocateVolume
-from cube.scheduler.why import explain
+from cube.scheduler.why.explain import explain
 from cube.statemachine.snapshot import dump, load
 from tests.builders import group, job
 from tests.fakes.scheduler_cluster import Cluster, web

@@ -28,7 +28,7 @@ from cube.model.spec import (
     UpdatePolicy,
 )
 from cube.model.task import Task
-from cube.scheduler.why import explain
+from cube.scheduler.why.explain import explain
 from tests.builders import facts, group, job
 from tests.fakes.scheduler_cluster import Cluster, web
 

@@ -11,7 +11,7 @@ from cube.model import commands as c
 from cube.model.deployment import DeploymentStatus
 from cube.model.lifecycle import NodeStatus
 from cube.model.spec import JobType, RestartCondition, RestartPolicy, UpdatePolicy
-from cube.scheduler.why import explain
+from cube.scheduler.why.explain import explain
 from tests.builders import group, job
 from tests.fakes.scheduler_cluster import Cluster
 

@@ -7,7 +7,7 @@ import pytest
 
 from cube.model import commands as c
 from cube.model.spec import DockerOptions, GroupSpec, JobType, MountSpec, MountType
-from cube.scheduler.why import explain
+from cube.scheduler.why.explain import explain
 from tests.builders import group, job
 from tests.fakes.scheduler_cluster import Cluster
 

@@ -9,8 +9,8 @@ from cube.model.lifecycle import TaskState
 from cube.model.resources import Resources
 from cube.model.spec import JobSpec, JobType, PortSpec, UpdatePolicy
 from cube.model.task import Task
-from cube.scheduler.preempt import PER_PLAN_MAX, VICTIMS_MAX
-from cube.scheduler.why import explain
+from cube.scheduler.placement.preempt import PER_PLAN_MAX, VICTIMS_MAX
+from cube.scheduler.why.explain import explain
 from tests.builders import facts, job
 from tests.fakes.scheduler_cluster import Cluster, one
 

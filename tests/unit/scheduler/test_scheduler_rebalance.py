@@ -23,7 +23,7 @@ from cube.model.spec import (
     PortSpec,
     UpdatePolicy,
 )
-from cube.scheduler.rebalance import (
+from cube.scheduler.placement.rebalance import (
     AT_ONCE_MAX,
     COOLDOWN_MS,
     REASON,

@@ -23,7 +23,7 @@ from cube.model.spec import (
     UpdatePolicy,
 )
 from cube.scheduler.plan_draft import Plan
-from cube.scheduler.why import explain
+from cube.scheduler.why.explain import explain
 from tests.builders import facts, group, job
 from tests.fakes.scheduler_cluster import Cluster, one, web
 

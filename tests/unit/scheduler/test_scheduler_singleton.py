@@ -15,7 +15,7 @@ from cube.model.spec import DriverName, OnPartition
 from cube.model.task import Task
 from cube.scheduler.liveness import Liveness
 from cube.scheduler.singleton import leased_slots
-from cube.scheduler.why import explain
+from cube.scheduler.why.explain import explain
 from tests.builders import facts, group, job
 from tests.fakes.scheduler_cluster import Cluster, web
 

@@ -10,7 +10,7 @@ from cube.model.lifecycle import NodeStatus
 from cube.model.outcome import PlanApplied
 from cube.model.resources import Resources
 from cube.model.spec import JobSpec, JobType, MountSpec, MountType, Placement, PlacementPolicy
-from cube.scheduler.why import explain
+from cube.scheduler.why.explain import explain
 from cube.statemachine.snapshot import digest, dump, load
 from tests.builders import facts, job
 from tests.fakes.scheduler_cluster import Cluster, one, web

@@ -33,7 +33,7 @@ from cube.model.spec import (
     PortSpec,
     ReschedulePolicy,
 )
-from cube.scheduler.why import explain
+from cube.scheduler.why.explain import explain
 from tests.builders import GIB, World, facts, group, job, job_spec
 from tests.fakes.scheduler_cluster import Cluster, one, web
 
@@ -437,7 +437,7 @@ def test_stopped_and_a_held_back_update() -> None:
 
 def test_explaining_and_importing_need_no_numpy() -> None:
     script = (
-        "import sys, cube.scheduler.plan, cube.scheduler.why, cube.scheduler.liveness;"
+        "import sys, cube.scheduler.plan, cube.scheduler.why.explain, cube.scheduler.liveness;"
         "cube.scheduler.plan.Scheduler(); sys.exit('numpy' in sys.modules)"
     )
     root = Path(__file__).parents[3]

@@ -7,7 +7,7 @@ import msgspec
 from cube.model import commands as c
 from cube.model.launch import DISK_FACT, DISK_SHORT, DriverInfo
 from cube.model.spec import DriverName
-from cube.scheduler.why_nodes import explain_silent, silent_drivers
+from cube.scheduler.why.nodes import explain_silent, silent_drivers
 from tests.fakes.scheduler_cluster import Cluster, web
 
 WHY = "the Docker Engine at unix:///d: not responding (timed out)"

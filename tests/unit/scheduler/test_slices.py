@@ -12,7 +12,7 @@ from cube.model.spec import Constraint, Operator, Placement, PortSpec, UpdatePol
 from cube.scheduler import agenda, plan_draft
 from cube.scheduler.plan import Scheduler
 from cube.scheduler.plan_draft import Plan
-from cube.scheduler.quick_look import quick_look
+from cube.scheduler.precheck import quick_look
 from cube.scheduler.reconcile import reconcile
 from tests.builders import GIB, Machine, facts, group, job
 

@@ -7,7 +7,7 @@ from cube.api.slots import SlotsOfJobs, slots_of_job
 from cube.cli.files.compose import in_its_words
 from cube.model.explain import Explanation
 from cube.model.lifecycle import Health, TaskState
-from cube.scheduler.why import explain
+from cube.scheduler.why.explain import explain
 from tests.builders import World, job_spec
 
 RUN = TaskState.RUNNING

@@ -7,7 +7,7 @@ import msgspec
 from cube.model.cluster import port_key
 from cube.model.network import Mesh, MeshKind
 from cube.model.spec import PortSpec, Protocol
-from cube.scheduler.why import explain
+from cube.scheduler.why.explain import explain
 from tests.builders import job
 from tests.fakes.mesh_cluster import MeshCluster, container, mesh_facts
 

@@ -9,7 +9,7 @@ from cube.host import machine
 from cube.images.core.disk import DiskFloor
 from cube.model import commands as c
 from cube.model.launch import DISK_FACT, DISK_SHORT, ROOT_FACT, DriverInfo
-from cube.scheduler.why import explain
+from cube.scheduler.why.explain import explain
 from cube.worker.disk_pressure import DiskPressure
 from tests.builders import World, job_spec, node_facts
 

@@ -22,7 +22,7 @@ from cube.ports.cluster import Proposed
 from cube.ports.log import LogStatus
 from cube.scheduler.agenda import Agenda
 from cube.scheduler.liveness import brake_of
-from cube.scheduler.why import explain
+from cube.scheduler.why.explain import explain
 from tests.builders import facts, group, job
 from tests.fakes.log import FakeLog, FakeLogCluster
 from tests.fakes.log_node import Leader

@@ -15,8 +15,8 @@ from cube.model.outcome import Done, Rejected
 from cube.model.resources import Resources
 from cube.model.restarts import AWAY_MS_MAX, AnnounceRestart
 from cube.model.spec import JobSpec
-from cube.scheduler.why import explain
-from cube.scheduler.why_nodes import restarts
+from cube.scheduler.why.explain import explain
+from cube.scheduler.why.nodes import restarts
 from tests.builders import TERM, World, facts, group, job, job_spec
 from tests.fakes.cluster import FakeCluster
 from tests.fakes.log_node import Leader

@@ -18,7 +18,7 @@ from cube.model.outcome import (
     TaskStopped,
 )
 from cube.model.spec import COUNT_MAX, VERSIONS_MAX, JobType
-from cube.statemachine import jobs as jobs_module
+from cube.statemachine.handlers import jobs as jobs_module
 from tests.builders import Machine, group, job
 from tests.invariants import violations
 

@@ -14,8 +14,8 @@ from cube.model.ids import NodeId
 from cube.model.jointokens import JOIN_TOKENS_MAX, JOIN_USES_MAX, join_token_id
 from cube.model.outcome import Done, Outcome, Rejected, RejectReason
 from cube.model.trust import GossipKey, TokenRecord, TokenRole
+from cube.statemachine.handlers.trust import LIFETIME_MS_MAX
 from cube.statemachine.snapshot import dump, load
-from cube.statemachine.trust import LIFETIME_MS_MAX
 from tests.builders import Machine, facts
 from tests.invariants import violations
 

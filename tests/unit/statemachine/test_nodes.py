@@ -12,8 +12,8 @@ from cube.model.lifecycle import BRAKED, NodeStatus
 from cube.model.outcome import Done, NodeRegistered, Rejected, RejectReason
 from cube.model.resources import Resources
 from cube.model.spec import OnPartition
-from cube.statemachine import nodes as nodes_module
 from cube.statemachine import snapshot
+from cube.statemachine.handlers import nodes as nodes_module
 from tests.builders import Machine, facts, group, job
 from tests.invariants import violations
 

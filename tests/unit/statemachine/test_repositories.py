@@ -9,7 +9,8 @@ from cube.model import commands as c
 from cube.model.outcome import Done, Rejected, RejectReason
 from cube.model.repository import BLOBS_MAX, Blob, PushedImage, Repository, short
 from cube.model.spec import DriverName
-from cube.statemachine import repositories, snapshot
+from cube.statemachine import snapshot
+from cube.statemachine.handlers import repositories
 from tests.builders import Machine, group, job
 from tests.invariants import violations
 

@@ -29,7 +29,7 @@ from cube.model.stored import (
     VERSIONS_KEPT,
     StoredKind,
 )
-from cube.statemachine import stored as stored_machine
+from cube.statemachine.handlers import stored as stored_machine
 from cube.statemachine.snapshot import dump, load
 from tests.builders import Machine, group, job
 from tests.invariants import violations

@@ -21,8 +21,8 @@ from cube.model.trust import GossipKey, TokenRecord, TokenRole, TrustState
 from cube.model.volumes import Volume
 from cube.scheduler.cron import decided_again
 from cube.scheduler.plan import Scheduler
+from cube.statemachine.handlers.timekeeping import DUE, STAMPS, has_deadlines
 from cube.statemachine.snapshot import digest, dump, load
-from cube.statemachine.timekeeping import DUE, STAMPS, has_deadlines
 from tests import builders
 from tests.builders import START_MS, job
 from tests.fakes.cron_cluster import HOUR_MS, MINUTE_MS, Crontab, nightly

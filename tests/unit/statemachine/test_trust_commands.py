@@ -18,7 +18,7 @@ from cube.model.trust import (
     TokenRecord,
     TokenRole,
 )
-from cube.statemachine import trust
+from cube.statemachine.handlers import trust
 from cube.statemachine.snapshot import dump, load
 from tests.builders import START_MS, Machine, facts
 

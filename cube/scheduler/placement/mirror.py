@@ -23,8 +23,8 @@ from cube.model.spec import Affinity, Constraint, GroupSpec, PlacementPolicy
 from cube.scheduler import filters, score
 from cube.scheduler.attributes import attribute, matches
 from cube.scheduler.filters import NodeSelector
+from cube.scheduler.placement.vector import Bools, Demand, Floats, Ints, policy_cost, power, share
 from cube.scheduler.ports import PortBook
-from cube.scheduler.vector import Bools, Demand, Floats, Ints, policy_cost, power, share
 
 MASKS_MAX = 1024  # one byte per node each: 10 MB at 10,000 nodes
 SCANS_MAX = 64  # 24 bytes per node each: 15 MB at 10,000 nodes

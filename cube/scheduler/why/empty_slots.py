@@ -16,9 +16,9 @@ from cube.scheduler.advice import advice, of_refusal
 from cube.scheduler.handover import Writer, Writers
 from cube.scheduler.liveness import brake_of, braked
 from cube.scheduler.locality import local_volumes, sentence
-from cube.scheduler.preempt import Reservation, reservations
+from cube.scheduler.placement.preempt import Reservation, reservations
 from cube.scheduler.restart import stays_ended
-from cube.scheduler.why_group import LAST, GroupView, count_of, text_of
+from cube.scheduler.why.group import LAST, GroupView, count_of, text_of
 from cube.scheduler.work import PlacementRequest, WaitCause, Waiting
 
 

@@ -23,8 +23,9 @@ from cube.model.deployment import (
 from cube.model.ids import JobId
 from cube.model.outcome import Done, Outcome, Rejected, RejectReason
 from cube.model.spec import VERSIONS_MAX, JobType
-from cube.statemachine import apps, images, network, specs
+from cube.statemachine import specs
 from cube.statemachine.draft import Draft
+from cube.statemachine.handlers import apps, images, network
 
 
 def add_version(

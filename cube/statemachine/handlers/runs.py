@@ -28,9 +28,10 @@ from cube.model.outcome import Outcome, Rejected, RejectReason, RunStarted
 from cube.model.reasons import StopReason
 from cube.model.spec import JobSpec, JobType, Overlap
 from cube.model.units import format_duration, format_size
-from cube.statemachine import apps, specs, stored
+from cube.statemachine import specs
 from cube.statemachine.draft import Draft
-from cube.statemachine.tasks import want
+from cube.statemachine.handlers import apps, stored
+from cube.statemachine.handlers.tasks import want
 
 
 def follow(draft: Draft, before: Job | None, job: Job) -> Job:

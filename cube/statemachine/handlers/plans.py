@@ -19,12 +19,12 @@ from cube.model.outcome import (
 from cube.model.reasons import StopReason
 from cube.model.spec import GroupSpec
 from cube.model.task import HistoryEntry, Task, TaskPort
-from cube.statemachine import deployments, runs
 from cube.statemachine.draft import Draft
-from cube.statemachine.network import task_number
-from cube.statemachine.placement import node_refusal, ports_for
-from cube.statemachine.tasks import want
-from cube.statemachine.volumes import elsewhere, settle, sticky
+from cube.statemachine.handlers import deployments, runs
+from cube.statemachine.handlers.network import task_number
+from cube.statemachine.handlers.placement import node_refusal, ports_for
+from cube.statemachine.handlers.tasks import want
+from cube.statemachine.handlers.volumes import elsewhere, settle, sticky
 
 
 def apply_plan(draft: Draft, plan: c.ApplyPlan) -> Outcome:

@@ -9,9 +9,9 @@ from cube.model.levels import OWNERSHIP
 from cube.model.outcome import Rejected, RejectReason
 from cube.model.proxy_trust import is_operator
 from cube.model.spec import JobSpec
-from cube.statemachine.apps import is_granted, shown_job
-from cube.statemachine.deployments import last_stable
 from cube.statemachine.draft import Draft
+from cube.statemachine.handlers.apps import is_granted, shown_job
+from cube.statemachine.handlers.deployments import last_stable
 
 
 def refusal(draft: Draft, spec: JobSpec) -> Rejected | None:

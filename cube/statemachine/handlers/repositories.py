@@ -30,8 +30,8 @@ from cube.model.repository import (
     short,
 )
 from cube.statemachine.actors import announce
-from cube.statemachine.apps import shown_job
 from cube.statemachine.draft import Draft
+from cube.statemachine.handlers.apps import shown_job
 
 NAMED_MAX = 5  # jobs named in a sentence
 

@@ -13,8 +13,8 @@ import numpy as np
 
 from cube.model.spec import PlacementPolicy
 from cube.scheduler import score
-from cube.scheduler.mirror import NO_PLACE, Mirror
-from cube.scheduler.node_scores import NodeScores, ranks_of, room_for, zone_loads
+from cube.scheduler.placement.mirror import NO_PLACE, Mirror
+from cube.scheduler.placement.node_scores import NodeScores, ranks_of, room_for, zone_loads
 
 _UNBOUNDED = 1 << 60
 

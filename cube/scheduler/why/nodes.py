@@ -12,7 +12,7 @@ from cube.model.lifecycle import NodeStatus, TaskState
 from cube.model.restarts import restarting
 from cube.model.task import Task
 from cube.model.units import plural
-from cube.scheduler.why_group import GroupView, count_of
+from cube.scheduler.why.group import GroupView, count_of
 
 NAMED_MAX = 3  # nodes that `cube status` names
 

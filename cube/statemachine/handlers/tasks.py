@@ -28,9 +28,9 @@ from cube.model.outcome import Done, Outcome, Rejected, RejectReason, TaskStoppe
 from cube.model.reasons import StopReason
 from cube.model.sessions import CALLER_CHARS_MAX, PROGRAM_CHARS_MAX, is_one_line
 from cube.model.task import EXECS_MAX, HISTORY_MAX, HistoryEntry, Task
-from cube.statemachine import images
 from cube.statemachine.actors import named
 from cube.statemachine.draft import Draft
+from cube.statemachine.handlers import images
 
 _NUMBER_MAX = 1 << 62  # what a message of the log can hold is more
 _ENDED_LATE = {

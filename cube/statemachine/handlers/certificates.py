@@ -21,8 +21,8 @@ from cube.model.cluster import MESSAGE_CHARS_MAX
 from cube.model.events import SecretEvent
 from cube.model.outcome import Done, Outcome, Rejected, RejectReason
 from cube.model.stored import CERT, StoredKind, StoredRef
-from cube.statemachine import stored
 from cube.statemachine.draft import Draft
+from cube.statemachine.handlers import stored
 
 _OPEN = (CertificateStage.WAITING, CertificateStage.ORDERING)
 

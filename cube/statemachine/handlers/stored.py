@@ -35,10 +35,10 @@ from cube.model.stored import (
     refs_of,
 )
 from cube.model.units import listed
-from cube.statemachine import deployments, rotation
-from cube.statemachine.apps import is_withheld, shown_job
 from cube.statemachine.draft import Draft
-from cube.statemachine.volumes import follow_spec
+from cube.statemachine.handlers import deployments, rotation
+from cube.statemachine.handlers.apps import is_withheld, shown_job
+from cube.statemachine.handlers.volumes import follow_spec
 
 NAMED_MAX = 5  # jobs named in a sentence
 LISTED_MAX = 20  # jobs listed in an outcome

@@ -10,7 +10,7 @@ from cube.model.outcome import Done, Outcome, Rejected, RejectReason
 from cube.model.trust import DESCRIPTION_CHARS_MAX, HASH_BYTES, SEALED_BYTES_MAX
 from cube.statemachine.actors import change_trust
 from cube.statemachine.draft import Draft
-from cube.statemachine.trust import LIFETIME_MS_MAX
+from cube.statemachine.handlers.trust import LIFETIME_MS_MAX
 
 _NO_PERMANENT = {"join_token_hash": b"", "join_token_sealed": b""}
 

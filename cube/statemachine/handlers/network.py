@@ -20,8 +20,8 @@ from cube.model.network import (
 )
 from cube.model.outcome import Rejected, RejectReason
 from cube.model.spec import DriverName, GroupSpec, JobSpec, Protocol
-from cube.statemachine.apps import shown_job
 from cube.statemachine.draft import Draft
+from cube.statemachine.handlers.apps import shown_job
 
 
 def node_number(draft: Draft) -> int:

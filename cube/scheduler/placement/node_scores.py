@@ -10,8 +10,8 @@ import numpy as np
 from cube.model.ids import NodeId
 from cube.model.spec import PlacementPolicy
 from cube.scheduler import score
-from cube.scheduler.mirror import NO_PLACE, Mirror, Scan
-from cube.scheduler.vector import Bools, Demand, Ints
+from cube.scheduler.placement.mirror import NO_PLACE, Mirror, Scan
+from cube.scheduler.placement.vector import Bools, Demand, Ints
 from cube.scheduler.work import PlacementRequest
 
 

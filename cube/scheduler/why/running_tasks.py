@@ -15,11 +15,11 @@ from cube.model.reasons import TaskReason, task_reason_of
 from cube.model.spec import GroupSpec, JobType
 from cube.model.task import Task
 from cube.model.units import exact_size
-from cube.scheduler import why_empty
 from cube.scheduler.advice import advice
 from cube.scheduler.failures import begun_after, failures_of, flaps, present_failure
 from cube.scheduler.restart import up_to_date
-from cube.scheduler.why_group import FAILURES_MAX, GroupView, count_of
+from cube.scheduler.why import empty_slots
+from cube.scheduler.why.group import FAILURES_MAX, GroupView, count_of
 from cube.scheduler.work import JobWork
 
 TASKS_MAX = 5  # told one by one
@@ -138,7 +138,7 @@ def misplaced(view: GroupView, work: JobWork) -> Iterator[Explanation]:
             f"{count_of(slots)} {does[len(slots) > 1]} {name}, which no longer fits: "
             f"{obstacle.message}{after}",
             reasons=[obstacle],
-            nodes=why_empty.on_each_node(view) if is_stuck else (),
+            nodes=empty_slots.on_each_node(view) if is_stuck else (),
             since_ms=0,
         )
 

@@ -24,9 +24,9 @@ from cube.model.trust import (
     RevokeTokens,
     TokenRecord,
 )
-from cube.statemachine import apps, rotation
 from cube.statemachine.actors import announce, change_trust
 from cube.statemachine.draft import Draft
+from cube.statemachine.handlers import apps, rotation
 
 LIFETIME_MS_MAX = 10 * 365 * 86_400_000  # of a token: longer is "never", which has its own word
 

@@ -18,12 +18,13 @@ from cube.model.reasons import cause_in
 from cube.model.spec import JobType
 from cube.model.task import Task
 from cube.model.units import format_duration
-from cube.scheduler import cron, why_empty, why_network, why_running
+from cube.scheduler import cron
 from cube.scheduler.advice import advice, is_of_job
 from cube.scheduler.failures import FAILING_MIN, FAILING_MS, failing_nodes, present_failure
 from cube.scheduler.reconcile import reconcile
-from cube.scheduler.why_group import GroupView
-from cube.scheduler.why_nodes import on_restarting_nodes
+from cube.scheduler.why import empty_slots, network, running_tasks
+from cube.scheduler.why.group import GroupView
+from cube.scheduler.why.nodes import on_restarting_nodes
 from cube.scheduler.work import JobWork
 
 
@@ -62,8 +63,8 @@ def explain_job(state: ClusterState, now_ms: int, job: Job) -> list[Explanation]
             msgspec.structs.replace(one, reasons=(*one.reasons, *avoided))
             for one in _of_group(view, work)
         ]
-    found.extend(why_running.short_of_memory(state, job))
-    found.extend(why_network.explain(state, job))
+    found.extend(running_tasks.short_of_memory(state, job))
+    found.extend(network.explain(state, job))
     found.extend(_rolled_back(job, now_ms, [task for own in by_group.values() for task in own]))
     return found
 
@@ -71,18 +72,18 @@ def explain_job(state: ClusterState, now_ms: int, job: Job) -> list[Explanation]
 def _of_group(view: GroupView, work: JobWork) -> Iterator[Explanation]:
     for request in work.requests:
         if request.group == view.name:
-            yield why_empty.unplaced(view, request)
+            yield empty_slots.unplaced(view, request)
     for waiting in work.waiting:
         if waiting.group == view.name:
-            yield from why_empty.waiting(view, waiting)
-    yield from why_empty.nowhere(view)
-    yield from why_empty.on_braked_nodes(view)
+            yield from empty_slots.waiting(view, waiting)
+    yield from empty_slots.nowhere(view)
+    yield from empty_slots.on_braked_nodes(view)
     yield from on_restarting_nodes(view)
-    yield from why_empty.stopping(view)
-    yield from why_running.not_serving(view)
-    yield from why_running.flapping(view)
-    yield from why_running.outdated(view, work)
-    yield from why_running.misplaced(view, work)
+    yield from empty_slots.stopping(view)
+    yield from running_tasks.not_serving(view)
+    yield from running_tasks.flapping(view)
+    yield from running_tasks.outdated(view, work)
+    yield from running_tasks.misplaced(view, work)
 
 
 def _avoided(view: GroupView) -> list[Reason]:

@@ -6,9 +6,9 @@ import numpy as np
 
 from cube.model.spec import PlacementPolicy
 from cube.scheduler import score
-from cube.scheduler.mirror import NO_PLACE, Mirror
-from cube.scheduler.node_scores import NodeScores, ranks_of, room_for, zone_loads
-from cube.scheduler.vector import Ints, policy_cost, power, share
+from cube.scheduler.placement.mirror import NO_PLACE, Mirror
+from cube.scheduler.placement.node_scores import NodeScores, ranks_of, room_for, zone_loads
+from cube.scheduler.placement.vector import Ints, policy_cost, power, share
 
 ZONES_MAX = 32  # with more, one scan for each costs more than the heap
 LEVEL_CELLS_MAX = 1 << 20  # of the (node, level) table: 8 MB; beyond it the heap is no slower

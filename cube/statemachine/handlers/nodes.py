@@ -15,13 +15,13 @@ from cube.model.outcome import Done, NodeRegistered, Outcome, Rejected, RejectRe
 from cube.model.restarts import AWAY_MS_MAX, AnnounceRestart
 from cube.model.spec import JobType
 from cube.model.task import Task
-from cube.statemachine import levels, rotation
 from cube.statemachine.draft import Draft
-from cube.statemachine.network import node_number
-from cube.statemachine.node_address import change_address
-from cube.statemachine.tasks import lose
-from cube.statemachine.trust import ban
-from cube.statemachine.volumes import lose_with
+from cube.statemachine.handlers import levels, rotation
+from cube.statemachine.handlers.network import node_number
+from cube.statemachine.handlers.node_address import change_address
+from cube.statemachine.handlers.tasks import lose
+from cube.statemachine.handlers.trust import ban
+from cube.statemachine.handlers.volumes import lose_with
 
 NODES_MAX = 10_000  # per cluster: what the scheduler is measured at
 

@@ -10,10 +10,10 @@ from cube.model.lifecycle import Desired
 from cube.model.outcome import Done, JobAccepted, Outcome, Rejected, RejectReason
 from cube.model.reasons import StopReason
 from cube.model.spec import COUNT_MAX, JobType
-from cube.statemachine import cycles, deployments, images, network, runs, sites, stored
 from cube.statemachine.draft import Draft
-from cube.statemachine.tasks import want
-from cube.statemachine.volumes import follow_spec, moved_volumes, retire
+from cube.statemachine.handlers import cycles, deployments, images, network, runs, sites, stored
+from cube.statemachine.handlers.tasks import want
+from cube.statemachine.handlers.volumes import follow_spec, moved_volumes, retire
 
 
 def submit(draft: Draft, body: c.SubmitJob) -> Outcome:

@@ -20,11 +20,11 @@ from cube.model.ids import JobId, NodeId
 from cube.model.resources import NOTHING, Resources
 from cube.model.spec import PlacementPolicy
 from cube.scheduler import filters, score
-from cube.scheduler.columns import by_columns, by_zones
-from cube.scheduler.heap import by_heap
-from cube.scheduler.mirror import NO_PLACE, Mirror
-from cube.scheduler.node_scores import scores_for
-from cube.scheduler.vector import Demand, Ints
+from cube.scheduler.placement.columns import by_columns, by_zones
+from cube.scheduler.placement.heap import by_heap
+from cube.scheduler.placement.mirror import NO_PLACE, Mirror
+from cube.scheduler.placement.node_scores import scores_for
+from cube.scheduler.placement.vector import Demand, Ints
 from cube.scheduler.work import PlacementRequest
 
 
