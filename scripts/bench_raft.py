@@ -29,7 +29,7 @@ sys.path.insert(0, str(ROOT))
 
 from cube.model.errors import CubeError  # noqa: E402
 from cube.model.ids import ClusterId, NodeId  # noqa: E402
-from cube.model.trust import CertificateIdentity, NodeRole  # noqa: E402
+from cube.model.security.trust import CertificateIdentity, NodeRole  # noqa: E402
 from cube.raft import PySyncObjLog, RaftSettings  # noqa: E402
 from cube.trust.adapters import tls  # noqa: E402
 from cube.trust.adapters.authority import issue, make_ca, make_key, make_request  # noqa: E402

@@ -10,16 +10,16 @@ from typing import Any
 from cube.cluster.state_feed import AppliedEntry, StateFeed
 from cube.jobfile.read import parse_tree
 from cube.model import commands as c
-from cube.model.audit import AuditNote
 from cube.model.cluster import ClusterState, NodeFacts
-from cube.model.codec import encode_command
+from cube.model.encoding.codec import encode_command
 from cube.model.ids import ClusterId, CommandId, JobId, NodeId, TaskId
+from cube.model.job import DriverName, GroupSpec, JobSpec, JobType, UpdatePolicy
 from cube.model.launch import DriverInfo
 from cube.model.levels import LEVEL
 from cube.model.lifecycle import Health, TaskState
 from cube.model.outcome import Outcome, PlanApplied
 from cube.model.resources import Resources
-from cube.model.spec import DriverName, GroupSpec, JobSpec, JobType, UpdatePolicy
+from cube.model.security.audit import AuditNote
 from cube.model.task import Task
 from cube.ports.cluster import AppliedEvents
 from cube.statemachine.apply import Step, apply

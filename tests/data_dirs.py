@@ -7,9 +7,9 @@ from pathlib import Path
 import msgspec
 
 from cube.model import commands as c
-from cube.model.codec import encode_command
+from cube.model.encoding.codec import encode_command
 from cube.model.ids import ClusterId, CommandId, JobId, NodeId
-from cube.model.trust import NodeKeys
+from cube.model.security.trust import NodeKeys
 from cube.raft.commands import encode_members, stamped, unstamped
 from cube.raft.directory import MemberFile, write_member
 from cube.raft.storage.journal import FileJournal

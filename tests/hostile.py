@@ -6,7 +6,7 @@ from __future__ import annotations
 import json
 from typing import NamedTuple
 
-from cube.model.treetext import TEXT_BYTES_MAX
+from cube.model.parsing.tree_text import TEXT_BYTES_MAX
 
 TOML, JSON, YAML = "application/toml", "application/json", "application/yaml"
 

@@ -4,23 +4,23 @@ from __future__ import annotations
 
 from collections import Counter
 
-from cube.model.certificates import CERTIFICATES_MAX, CHALLENGES_MAX
 from cube.model.cluster import OUTCOMES_MAX, ClusterState, port_key, published_keys
-from cube.model.content import encode_content
-from cube.model.cronrun import RUNS_ACTIVE_MAX, RUNS_KEPT, RunStatus
+from cube.model.cron_runs import RUNS_ACTIVE_MAX, RUNS_KEPT, RunStatus
 from cube.model.deployment import DEPLOYMENTS_MAX
+from cube.model.encoding.content import encode_content
 from cube.model.ids import NodeId
-from cube.model.jointokens import JOIN_TOKENS_MAX, JOIN_USES_MAX
+from cube.model.images.repository import IMAGES_MAX, TAGS_MAX
+from cube.model.job import JobType
 from cube.model.lifecycle import UNINDEXED, NodeStatus, TaskState
-from cube.model.repository import IMAGES_MAX, TAGS_MAX
+from cube.model.network.certificates import CERTIFICATES_MAX, CHALLENGES_MAX
 from cube.model.resources import NOTHING, Resources
-from cube.model.rotation import RotationPhase, sealed_with
-from cube.model.spec import JobType
-from cube.model.stored import STORE_BYTES_MAX, StoredKind
+from cube.model.security.join_tokens import JOIN_TOKENS_MAX, JOIN_USES_MAX
+from cube.model.security.rotation import RotationPhase, sealed_with
+from cube.model.security.trust import GOSSIP_KEYS_MAX, HASH_BYTES, REMOVED_NODES_MAX, TOKENS_MAX
+from cube.model.storage.stored_values import STORE_BYTES_MAX, StoredKind
+from cube.model.storage.volumes import records_of, written_by
 from cube.model.tally import tally_of
 from cube.model.task import EXECS_MAX, HISTORY_MAX
-from cube.model.trust import GOSSIP_KEYS_MAX, HASH_BYTES, REMOVED_NODES_MAX, TOKENS_MAX
-from cube.model.volumes import records_of, written_by
 from cube.statemachine.handlers import deployments
 
 

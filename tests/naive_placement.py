@@ -12,8 +12,8 @@ import msgspec
 
 from cube.model.cluster import ClusterState, Node, port_key
 from cube.model.ids import JobId, NodeId
+from cube.model.job import GroupSpec, PlacementPolicy
 from cube.model.resources import NOTHING, Resources
-from cube.model.spec import GroupSpec, PlacementPolicy
 from cube.scheduler import filters, score
 from cube.scheduler.attributes import attribute, satisfies
 from cube.scheduler.work import PlacementRequest

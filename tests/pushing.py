@@ -10,8 +10,8 @@ from aiohttp import ClientResponse
 from aiohttp.test_utils import TestClient
 from aiohttp.web import Application, Request
 
-from cube.model.manifests import OCI_IMAGE, OCI_INDEX
-from cube.model.repository import digest_of
+from cube.model.images.manifests import OCI_IMAGE, OCI_INDEX
+from cube.model.images.repository import digest_of
 
 CONFIG = "application/vnd.oci.image.config.v1+json"
 LAYER = "application/vnd.oci.image.layer.v1.tar+gzip"

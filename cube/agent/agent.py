@@ -38,7 +38,7 @@ from cube.cluster.adapters.http_peers import HttpPeers
 from cube.config import Config
 from cube.host import entropy
 from cube.model.ids import ClusterId
-from cube.model.trust import JoinToken
+from cube.model.security.trust import JoinToken
 from cube.ports.driver import Driver
 from cube.raft.log import PySyncObjLog
 from cube.trust.joining.record import NodeRecord

@@ -16,9 +16,9 @@ from cube.config import Config
 from cube.host import entropy
 from cube.host.file_disk import FileDisk
 from cube.host.system_clock import SystemClock
-from cube.model.addresses import join_address
 from cube.model.cluster import ClusterState
 from cube.model.ids import NodeId
+from cube.model.parsing.addresses import join_address
 from cube.ports.cluster import JoinRequest
 from cube.trust.adapters.envelope import open_envelope, seal_envelope
 from cube.trust.joining.keyring import Keyring

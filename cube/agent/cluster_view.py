@@ -20,17 +20,17 @@ from cube.manager.dry_run import Foreseeable, dry_run
 from cube.manager.leader_loop import LeaderLoop
 from cube.manager.suggestions import why
 from cube.manager.voter_loop import VoterLoop
-from cube.model.audit import AuditNote
 from cube.model.cluster import ClusterState, Node
 from cube.model.commands import Body
 from cube.model.derived import Derived
-from cube.model.dryrun import DryRun
+from cube.model.diagnostics.dry_run import DryRun
+from cube.model.diagnostics.explain import Explanation, ExplanationKind, Reason
+from cube.model.diagnostics.path_faults import path_warnings
 from cube.model.errors import Unavailable
-from cube.model.explain import Explanation, ExplanationKind, Reason
 from cube.model.ids import CommandId, NodeId
 from cube.model.levels import versions
-from cube.model.path_faults import path_warnings
-from cube.model.volumeclaims import lost_volume_warnings
+from cube.model.security.audit import AuditNote
+from cube.model.volume_claims import lost_volume_warnings
 from cube.network.core.egress import without_egress
 from cube.ports.cluster import AppliedEvents, LocalTasks, MemberView, Proposed, failing
 from cube.ports.log import Log, LogStatus, Progress, RaftRole

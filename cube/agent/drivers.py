@@ -13,8 +13,8 @@ from cube.drivers.docker.engine.settings import DockerSettings, OwnRegistry
 from cube.drivers.process.driver import ProcessDriver
 from cube.drivers.process.settings import ProcessSettings
 from cube.images.shared_images import SharedImages
-from cube.model.allowed import account_range
 from cube.model.ids import ClusterId, NodeId
+from cube.model.security.privileges import account_range
 from cube.network.adapters.linux.identity import TaskIdentities
 from cube.ports.clock import Clock
 from cube.ports.driver import Driver

@@ -11,7 +11,7 @@ from cube.agent.base import Base
 from cube.host import entropy
 from cube.model.errors import BadConfig, ConfigError, Unavailable
 from cube.model.ids import ClusterId
-from cube.model.trust import (
+from cube.model.security.trust import (
     SHARED_SECRET_CHARS_MAX,
     SHARED_SECRET_CHARS_MIN,
     JoinToken,

@@ -12,9 +12,9 @@ from cube.cluster.state_repair import StateRepair
 from cube.config import Config
 from cube.host import machine
 from cube.model.cluster import NodeFacts
+from cube.model.diagnostics.node_gc import DiskRoom
 from cube.model.launch import DriverInfo
 from cube.model.levels import LEVEL
-from cube.model.node_gc import DiskRoom
 from cube.model.resources import Resources
 from cube.ports.cluster import MemberStats
 from cube.worker.disk_pressure import DiskPressure

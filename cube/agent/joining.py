@@ -17,14 +17,14 @@ from cube.agent.trust import check_cluster
 from cube.cluster.proposer import Proposer
 from cube.config import Config
 from cube.host import entropy
-from cube.model.addresses import join_address, split_address
 from cube.model.cluster import ClusterSettings, ClusterState
 from cube.model.commands import Body, InitCluster
 from cube.model.errors import OutcomeUnknown, Unavailable
 from cube.model.ids import ClusterId, CommandId, NodeId
 from cube.model.levels import LEVEL
-from cube.model.network import NetworkSettings
-from cube.model.trust import JoinToken
+from cube.model.network.addressing import NetworkSettings
+from cube.model.parsing.addresses import join_address, split_address
+from cube.model.security.trust import JoinToken
 from cube.ports.cluster import BootstrapView
 from cube.ports.remote import RemoteNodes
 from cube.raft.directory import MEMBER

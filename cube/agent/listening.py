@@ -19,9 +19,9 @@ from cube.api.connection_limits import ConnectionLimits, bounds_of
 from cube.config.settings import BindSection
 from cube.host import descriptors
 from cube.host.accepting import Acceptor
-from cube.model.addresses import is_loopback, is_unspecified, join_address, split_address
+from cube.model.diagnostics.log_throttle import LogThrottle
 from cube.model.errors import Unavailable
-from cube.model.log_throttle import LogThrottle
+from cube.model.parsing.addresses import is_loopback, is_unspecified, join_address, split_address
 
 LOOPBACK = "127.0.0.1"
 # From our goodbye to the client's, in TLS: before it the rest of an answer may still be on its way.

@@ -13,10 +13,10 @@ from cube.agent.base import Base
 from cube.agent.node import Loops, Node
 from cube.agent.sites import NodeSites
 from cube.config import Config, Switch
-from cube.model.addresses import is_loopback
 from cube.model.cluster import port_key
 from cube.model.errors import Unavailable
-from cube.model.network import PORTS_TAKEN_MAX, Mesh, MeshKind, NetworkSettings
+from cube.model.network.addressing import PORTS_TAKEN_MAX, Mesh, MeshKind, NetworkSettings
+from cube.model.parsing.addresses import is_loopback
 from cube.network.adapters.linux import ranges
 from cube.network.adapters.linux.links import INBOUND_PORT
 from cube.network.adapters.linux.names import Names

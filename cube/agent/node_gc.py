@@ -9,9 +9,9 @@ from cube.config.settings import GcSection
 from cube.images.core.image_gc import ImageSettings
 from cube.images.image_gc_loop import ImageGc
 from cube.model.cluster import ClusterState
+from cube.model.diagnostics.node_gc import DiskRoom
 from cube.model.ids import NodeId
 from cube.model.launch import ROOT_FACT
-from cube.model.node_gc import DiskRoom
 from cube.ports.clock import Clock
 from cube.ports.disk import Disk
 from cube.ports.driver import Driver

@@ -13,8 +13,8 @@ from cube.cluster.state_feed import StateFeed
 from cube.gossip.dice import Dice
 from cube.gossip.seal import Seal
 from cube.model.cluster import NodeFacts
+from cube.model.diagnostics.node_gc import DiskRoom
 from cube.model.launch import DriverInfo
-from cube.model.node_gc import DiskRoom
 from cube.ports.backups import Backups
 from cube.ports.clock import Clock
 from cube.ports.cluster import MemberStats

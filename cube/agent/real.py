@@ -23,8 +23,8 @@ from cube.cluster.member_addresses import MemberAddresses
 from cube.drivers.process.lease import FILE as LEASE_FILE
 from cube.drivers.process.lease import read_lease, write_lease
 from cube.host import entropy
-from cube.model.addresses import join_address
 from cube.model.ids import ClusterId
+from cube.model.parsing.addresses import join_address
 from cube.ports.driver import Driver
 from cube.ports.remote import RemoteNodes
 from cube.raft.log import PySyncObjLog

@@ -17,9 +17,7 @@ from cube.cluster.state_feed import StateFeed
 from cube.host import entropy
 from cube.host.file_disk import FileDisk
 from cube.host.system_clock import SystemClock
-from cube.model.addresses import join_address, split_address
 from cube.model.cluster import ClusterState, Node
-from cube.model.codec import decode_command, encode_command
 from cube.model.commands import (
     Body,
     Command,
@@ -29,8 +27,10 @@ from cube.model.commands import (
     StoreVersion,
     SubmitJob,
 )
+from cube.model.encoding.codec import decode_command, encode_command
 from cube.model.ids import CommandId, NodeId
 from cube.model.lifecycle import NodeStatus
+from cube.model.parsing.addresses import join_address, split_address
 from cube.raft.offline import (
     TERM_LEAP,
     Contents,

@@ -11,7 +11,7 @@ from cube.agent.listening import LOOPBACK, ApiServer
 from cube.api.app import make_local_app
 from cube.config import Config
 from cube.config.settings import BindSection
-from cube.model.addresses import join_address
+from cube.model.parsing.addresses import join_address
 
 _log = logging.getLogger(__name__)
 

@@ -24,13 +24,13 @@ from cube.host.file_disk import FileDisk, sync_path, write_atomically
 from cube.host.system_clock import SystemClock
 from cube.model.cluster import ClusterState
 from cube.model.commands import Body, CreateToken
+from cube.model.encoding.saved_state import SavedHeader, check_signature
 from cube.model.errors import BadPacket, TooOld
 from cube.model.ids import ClusterId, NodeId
 from cube.model.levels import KEPT_DATA
-from cube.model.places import OPERATOR_TOKEN_FILE
-from cube.model.rotation import RotationPhase
-from cube.model.savedstate import SavedHeader, check_signature
-from cube.model.trust import (
+from cube.model.paths import OPERATOR_TOKEN_FILE
+from cube.model.security.rotation import RotationPhase
+from cube.model.security.trust import (
     RESTORED_OPERATOR,
     TOKENS_MAX,
     CertificateIdentity,

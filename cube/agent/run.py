@@ -32,12 +32,12 @@ from cube.host.descriptors import raise_limit
 from cube.host.oom_score import protect_agent
 from cube.host.service_manager import ServiceManager
 from cube.host.shutdown import is_host_ending
-from cube.model.addresses import is_loopback, join_address
+from cube.model.diagnostics.rootless import WITHOUT_ROOT
 from cube.model.errors import BadConfig, BadPacket, TooOld, Unavailable
-from cube.model.jointokens import join_command
-from cube.model.places import OPERATOR_TOKEN_FILE, default_data_dir
-from cube.model.rootless import WITHOUT_ROOT
-from cube.model.trust import format_join_token
+from cube.model.parsing.addresses import is_loopback, join_address
+from cube.model.paths import OPERATOR_TOKEN_FILE, default_data_dir
+from cube.model.security.join_tokens import join_command
+from cube.model.security.trust import format_join_token
 from cube.trust.joining.record import RECORD
 
 JOIN_TOKEN_VARIABLES = ("CUBE_JOIN_TOKEN", "CUBE_AUTH_JOIN_TOKEN")

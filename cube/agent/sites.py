@@ -7,7 +7,7 @@ from collections.abc import Callable
 from cube.agent.base import Base
 from cube.agent.node import Loops, Node
 from cube.host import entropy
-from cube.model.stored import CERT
+from cube.model.storage.stored_values import CERT
 from cube.ports.cluster import SealSecret
 from cube.sites.adapters.acme.authority import AcmeAuthority
 from cube.sites.adapters.acme.preflight import HttpNameLooks

@@ -12,8 +12,8 @@ from cube.cluster.state_digests import StateDigests
 from cube.cluster.state_repair import StateRepair, Surroundings
 from cube.host.file_disk import write_atomically
 from cube.model.cluster import ClusterState
+from cube.model.encoding.saved_state import encode_head
 from cube.model.errors import Unavailable
-from cube.model.savedstate import encode_head
 from cube.ports.remote import RemoteNodes
 from cube.raft.log import PySyncObjLog
 from cube.statemachine.divergence import KEPT_FILE

@@ -22,8 +22,8 @@ from cube.host import entropy
 from cube.host.file_disk import FileDisk
 from cube.model.errors import BadPacket, Unavailable
 from cube.model.ids import ClusterId, NodeId
-from cube.model.rotation import NO_KEY_FACTS, NodeKeyFacts
-from cube.model.trust import (
+from cube.model.security.rotation import NO_KEY_FACTS, NodeKeyFacts
+from cube.model.security.trust import (
     CertificateIdentity,
     NodeCertificate,
     NodeRole,

@@ -16,8 +16,8 @@ import msgspec
 from cube.config import Config
 from cube.config.settings import LOOPBACK
 from cube.host.machine import own_addresses
-from cube.model.addresses import is_loopback, is_unspecified, split_address
 from cube.model.errors import BadConfig, ConfigError
+from cube.model.parsing.addresses import is_loopback, is_unspecified, split_address
 from cube.trust.joining.record import RECORD, NodeRecord
 
 # An address that is nobody's (RFC 5737): the way there is the way to everybody else.

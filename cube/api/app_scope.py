@@ -14,10 +14,10 @@ import msgspec
 
 from cube.api.auth import Role
 from cube.model import events as e
-from cube.model.apps import App, NameKind
 from cube.model.cluster import ClusterState
 from cube.model.ids import NodeId, TaskId
-from cube.model.taskids import TaskIdSet
+from cube.model.security.apps import App, NameKind
+from cube.model.task_ids import TaskIdSet
 
 K = TypeVar("K")
 V = TypeVar("V")

@@ -16,7 +16,7 @@ from msgspec.structs import replace
 from cube.api.errors import Problem
 from cube.api.tracing import REQUEST
 from cube.model import commands as c
-from cube.model.audit import TEXT_CHARS_MAX, AuditNote
+from cube.model.security.audit import TEXT_CHARS_MAX, AuditNote
 from cube.model.sessions import one_line
 from cube.statemachine.handlers.audit import DONE, REFUSED, UNKNOWN
 

@@ -21,7 +21,7 @@ from cube.api.registry_errors import ANONYMOUS, is_registrys
 from cube.api.tickets import TICKET, TICKET_MS, read_ticket
 from cube.model.errors import BadPacket
 from cube.model.ids import NodeId
-from cube.model.trust import (
+from cube.model.security.trust import (
     ApiToken,
     CertificateIdentity,
     TokenRecord,

@@ -23,7 +23,7 @@ from cube.api.errors import IN_SHORT, Problem, problem_of, short_of
 from cube.api.registry_errors import answer_refusal, is_registrys
 from cube.api.shares import Lane
 from cube.model.errors import CubeError, Unavailable
-from cube.model.rotation import ca_id
+from cube.model.security.rotation import ca_id
 from cube.statemachine.handlers.audit import REFUSED
 
 log = logging.getLogger(__name__)

@@ -20,10 +20,10 @@ from collections.abc import Callable, Iterable, Mapping
 from multidict import MultiMapping
 
 from cube.api.errors import Problem
-from cube.model.addresses import join_address
 from cube.model.cluster import ClusterState, Node
 from cube.model.ids import NodeId
 from cube.model.lifecycle import NodeStatus
+from cube.model.parsing.addresses import join_address
 
 # Of the WebSocket of handlers/task_exec. A page can set no header there, and a URL is written down in many
 # places: it offers a second protocol, `cube.token.` and its token in Base64 for URLs without padding.

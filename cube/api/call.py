@@ -32,12 +32,12 @@ from cube.api.render_tasks import RenderedTasks
 from cube.api.shares import Lane, Shares
 from cube.api.sign_in_codes import SignInCodes
 from cube.api.slots import JobSlots, SlotsOfJobs, slots_in_short
-from cube.model.audit import AuditNote
 from cube.model.cluster import ClusterState, Job
 from cube.model.commands import Body
 from cube.model.derived import Derived
 from cube.model.ids import CommandId
 from cube.model.outcome import Rejected
+from cube.model.security.audit import AuditNote
 from cube.model.units import parse_duration_ms
 from cube.ports.blobs import ClusterBlobs
 from cube.ports.clock import Clock

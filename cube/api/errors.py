@@ -13,11 +13,11 @@ from urllib.parse import quote, unquote
 import msgspec
 from aiohttp import web
 
+from cube.model.diagnostics.wording import reworded
 from cube.model.errors import BadConfig, CubeError, DriverFailed, OutcomeUnknown, Unavailable
 from cube.model.outcome import Rejected, RejectReason
-from cube.model.treeread import near_name
+from cube.model.parsing.tree_reader import near_name
 from cube.model.views.answers import ProblemError, ProblemView
-from cube.model.wording import reworded
 from cube.ports.blob_parts import DiskFailed
 
 RETRY_AFTER_S = 1  # an election takes less; a client that comes back then finds a leader

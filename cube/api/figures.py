@@ -18,10 +18,10 @@ import msgspec
 from cube.api.slots import JobStatus, JobSummary
 from cube.model.cluster import ClusterState, Job
 from cube.model.ids import NodeId
+from cube.model.job import JobType
 from cube.model.launch import TaskStats
 from cube.model.lifecycle import GossipStatus, NodeStatus
 from cube.model.resources import NOTHING
-from cube.model.spec import JobType
 from cube.ports.cluster import MemberView
 from cube.ports.log import LogStatus, RaftRole
 from cube.sites.core.certificates import secret_of

@@ -25,8 +25,8 @@ from cube.model.cluster import Node
 from cube.model.commands import KeepTokenKey
 from cube.model.lifecycle import NodeStatus
 from cube.model.outcome import Rejected
+from cube.model.security.trust import ApiToken
 from cube.model.task import Task
-from cube.model.trust import ApiToken
 
 ANSWER_BYTES_MAX = 16 << 20  # short answers are passed on whole: the use of 10,000 tasks is 4 MB
 

@@ -12,7 +12,7 @@ from aiohttp.tracing import Trace
 
 from cube.model.errors import BadPacket
 from cube.model.ids import NodeId
-from cube.model.trust import CertificateIdentity
+from cube.model.security.trust import CertificateIdentity
 
 
 class WrongNode(aiohttp.ClientConnectionError):

@@ -14,9 +14,10 @@ from cube.api.slots import JobSummary
 from cube.cluster.core.voter_selection import LAG_ENTRIES_MAX
 from cube.jobfile.render import render as render_spec
 from cube.model.cluster import ClusterState, Job, JobVersion, Node
-from cube.model.cronrun import RUNS_ACTIVE_MAX, RUNS_KEPT, Run
-from cube.model.explain import Explanation, Reason
-from cube.model.network import NetworkSettings, node_network
+from cube.model.cron_runs import RUNS_ACTIVE_MAX, RUNS_KEPT, Run
+from cube.model.diagnostics.explain import Explanation, Reason
+from cube.model.diagnostics.wording import reworded
+from cube.model.network.addressing import NetworkSettings, node_network
 from cube.model.resources import NOTHING, Resources
 from cube.model.restarts import restarting
 from cube.model.views.cluster import (
@@ -32,7 +33,6 @@ from cube.model.views.cluster import (
 from cube.model.views.jobs import JobVersionView, JobView, RunView
 from cube.model.views.nodes import DriverView, MeshView, NodeView, ResourcesView
 from cube.model.views.why import ExplanationView, NodeReasons, ReasonView
-from cube.model.wording import reworded
 from cube.ports.cluster import MemberStats, MemberView
 from cube.ports.log import LogStatus, Progress, RaftRole
 from cube.scheduler import cron

@@ -10,16 +10,16 @@ import msgspec
 from cube.api.render import rfc3339
 from cube.api.slots import Unplaced
 from cube.model.cluster import ClusterState, Node
-from cube.model.explain import Explanation
+from cube.model.diagnostics.explain import Explanation
+from cube.model.diagnostics.memory import kills_told
+from cube.model.diagnostics.wording import reworded
 from cube.model.ids import TaskId
-from cube.model.ingress import is_private_port
+from cube.model.job import GroupSpec
 from cube.model.lifecycle import Desired, Health, TaskState
-from cube.model.memory import kills_told
-from cube.model.network import task_address
-from cube.model.spec import GroupSpec
+from cube.model.network.addressing import task_address
+from cube.model.network.ingress import is_private_port
 from cube.model.task import HistoryEntry, Task, TaskPort
 from cube.model.views.tasks import HistoryView, TaskPortView, TaskView
-from cube.model.wording import reworded
 
 UNPLACED_REASON = "unplaced"
 

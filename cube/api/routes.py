@@ -47,7 +47,7 @@ from cube.api.openapi.handler import document_of
 from cube.api.registry.routes import REGISTRY_ROUTES
 from cube.api.shares import Lane
 from cube.model.deployment import DeploymentAction
-from cube.model.stored import StoredKind
+from cube.model.storage.stored_values import StoredKind
 
 _TEXT, _BYTES, _LINES = "text/plain", "application/octet-stream", "application/x-ndjson"
 

@@ -13,13 +13,13 @@ import immutables
 import msgspec
 
 from cube.model.cluster import ClusterState, Job, Node
-from cube.model.cronrun import CronState, RunStatus
+from cube.model.cron_runs import CronState, RunStatus
 from cube.model.ids import JobId, NodeId, TaskId, task_name
+from cube.model.job import GroupSpec, JobType
 from cube.model.lifecycle import Desired, Health, TaskState
-from cube.model.spec import GroupSpec, JobType
 from cube.model.tally import GroupTally
 from cube.model.task import Task
-from cube.model.taskids import JobTaskIds
+from cube.model.task_ids import JobTaskIds
 from cube.model.views.jobs import GroupCounts
 from cube.scheduler import dependencies, filters
 from cube.scheduler.precheck import one_task_a_slot

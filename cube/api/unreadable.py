@@ -12,7 +12,7 @@ import time
 from aiohttp.http_exceptions import HttpProcessingError
 from aiohttp.web import RequestPayloadError
 
-from cube.model.log_throttle import LogThrottle
+from cube.model.diagnostics.log_throttle import LogThrottle
 
 ERROR_CHARS_MAX = 100  # some of it is what the stranger sent: quoted, and cut
 

@@ -25,7 +25,7 @@ from cube.client.errors import (
     StreamBroken,
 )
 from cube.client.transport import PORT_DEFAULT, parse_address
-from cube.model.places import default_data_dir
+from cube.model.paths import default_data_dir
 
 _BY_STATUS = {
     400: USAGE, 401: FORBIDDEN, 403: FORBIDDEN, 404: NOT_FOUND, 409: CONFLICT, 412: CONFLICT,

@@ -6,7 +6,7 @@ import re
 from collections.abc import Callable, Sequence
 
 from cube.cli.exits import clean
-from cube.model.explain import ExplanationKind
+from cube.model.diagnostics.explain import ExplanationKind
 from cube.model.units import plural
 from cube.model.views.why import ExplanationView, ReasonView
 

@@ -6,8 +6,8 @@ from collections.abc import Mapping, Sequence
 from typing import Any
 
 from cube.cli.exits import USAGE, CommandError, clean
-from cube.model.explain import ExplanationKind
-from cube.model.repository import short
+from cube.model.diagnostics.explain import ExplanationKind
+from cube.model.images.repository import short
 from cube.model.units import plural, whole_number
 from cube.model.views.jobs import DeploymentView, JobView
 from cube.model.views.tasks import TaskView

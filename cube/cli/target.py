@@ -16,7 +16,7 @@ from cube.client.contexts import ADDRESSES_MAX, Context, Contexts
 from cube.client.credentials import Credentials, find
 from cube.client.errors import ClientError
 from cube.client.transport import parse_address
-from cube.model.addresses import is_loopback, join_address
+from cube.model.parsing.addresses import is_loopback, join_address
 
 if TYPE_CHECKING:
     from cube.client.client import Client

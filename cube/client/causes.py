@@ -8,7 +8,7 @@ import socket
 import ssl
 
 from cube.client.errors import NO_HTTPS, RAFT, SPEAKS_TLS, UNKNOWN_CA
-from cube.model.addresses import is_loopback
+from cube.model.parsing.addresses import is_loopback
 from cube.tls import greet, is_cut_off, stranger_context, why_not_dated
 
 LOOK_S = 2.0  # for a handshake, and for the goodbye of a port that wants a certificate

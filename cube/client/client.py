@@ -79,7 +79,7 @@ class Client(BaseClient):
         return self._write_json("POST", "/v1/raft/transfer", RaftView, body)
 
     def save_state(self) -> Iterator[bytes]:
-        """A saved state (cube.model.savedstate), pieces cut anywhere. Raises StreamBroken when it
+        """A saved state (cube.model.encoding.saved_state), pieces cut anywhere. Raises StreamBroken when it
         breaks off."""
         request = Request("POST", "/v1/raft/snapshot", fresh=False)
         return read_output(self._transport, request, follow=False)

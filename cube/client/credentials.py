@@ -8,7 +8,7 @@ from pathlib import Path
 
 import msgspec
 
-from cube.model.places import (
+from cube.model.paths import (
     CA_FILE,
     NODE_CERTIFICATE_FILE,
     NODE_KEY_FILE,

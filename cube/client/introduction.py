@@ -12,7 +12,7 @@ from cube.client.causes import cause_of
 from cube.client.dialling import dial
 from cube.client.errors import NO_HTTPS, NoAgent
 from cube.client.transport import Address
-from cube.model.addresses import join_address
+from cube.model.parsing.addresses import join_address
 from cube.tls import greet, stranger_context
 
 CA_PATH = "/v1/internal/ca"

@@ -10,8 +10,8 @@ import re
 from collections.abc import Callable
 from pathlib import Path
 
-from cube.model.places import NODE_KEY_FILE
-from cube.model.rotation import ca_id
+from cube.model.paths import NODE_KEY_FILE
+from cube.model.security.rotation import ca_id
 
 FILE_BYTES_MAX = 64 << 10
 _MARK = re.compile(r"# cube: CA ([0-9a-f]{16}) is being replaced by the next\n")

@@ -33,7 +33,7 @@ from cube.client.registry import (
     warning_of,
 )
 from cube.client.transport import Address, Request
-from cube.model.manifests import MANIFEST_BYTES_MAX
+from cube.model.images.manifests import MANIFEST_BYTES_MAX
 
 CHUNK_LINE_BYTES_MAX = 64  # a size in hex and its extensions, which nobody sends
 TLS_HANDSHAKE = b"\x16"  # what its first record begins with (RFC 8446, 5.1)

@@ -21,7 +21,7 @@ from cube.client.credentials import Credentials
 from cube.client.dialling import dial
 from cube.client.errors import ApiProblem, BadAnswer, NoAgent
 from cube.client.retries import ReadRetries
-from cube.model.addresses import is_loopback, join_address
+from cube.model.parsing.addresses import is_loopback, join_address
 from cube.model.units import whole_number
 from cube.model.views.answers import ProblemView
 from cube.tls import client_context, greet, is_cut_off

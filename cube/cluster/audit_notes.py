@@ -14,9 +14,9 @@ import msgspec
 
 from cube.asyncutil.timeouts import within
 from cube.cluster.proposer import ProposeWithId, propose_surely
-from cube.model.audit import AuditNote
 from cube.model.commands import Noop
 from cube.model.ids import CommandId, NodeId
+from cube.model.security.audit import AuditNote
 from cube.ports.clock import Clock
 from cube.statemachine.handlers.audit import REFUSED
 

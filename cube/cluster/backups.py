@@ -11,9 +11,9 @@ import logging
 from collections.abc import Awaitable, Callable, Iterable, Sequence
 
 from cube.model.cluster import ClusterState
+from cube.model.encoding.saved_state import SavedHeader
 from cube.model.errors import Unavailable
 from cube.model.ids import NodeId
-from cube.model.savedstate import SavedHeader
 from cube.model.units import listed
 from cube.ports.backups import Backup, Backups
 from cube.ports.clock import Clock

@@ -9,12 +9,12 @@ from typing import Protocol
 
 from cube.asyncutil.timeouts import within
 from cube.cluster.state_feed import AppliedEntry
-from cube.model.audit import AuditNote
-from cube.model.codec import encode_command
 from cube.model.commands import Body, Command
+from cube.model.encoding.codec import encode_command
 from cube.model.errors import OutcomeUnknown, Unavailable
 from cube.model.ids import CommandId
 from cube.model.outcome import Rejected, RejectReason
+from cube.model.security.audit import AuditNote
 from cube.ports.clock import Clock
 from cube.ports.cluster import Proposed
 from cube.ports.log import ENTRY_BYTES_MAX, Log, LogStatus, LogStopped

@@ -15,8 +15,8 @@ import msgspec
 
 from cube.asyncutil.timeouts import within
 from cube.model.cluster import ClusterState
-from cube.model.codec import decode_command
 from cube.model.commands import ApplyPlan, Body, Entry
+from cube.model.encoding.codec import decode_command
 from cube.model.errors import BadPacket, TooOld, Unavailable
 from cube.model.events import Event
 from cube.model.levels import LEVEL, too_old

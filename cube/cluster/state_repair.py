@@ -16,9 +16,9 @@ import msgspec
 from cube.cluster.state_digests import StateDigests
 from cube.cluster.state_feed import Replaced, StateFeed
 from cube.model.cluster import ClusterState
+from cube.model.encoding.saved_state import read_whole
 from cube.model.errors import BadPacket, OutcomeUnknown, Unavailable
 from cube.model.launch import STATE_FACT
-from cube.model.savedstate import read_whole
 from cube.ports.clock import Clock
 from cube.ports.disk import Disk
 from cube.ports.log import Log

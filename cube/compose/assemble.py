@@ -23,8 +23,8 @@ from cube.compose.placed import YamlNode, beneath, named, placed, settled, size
 from cube.compose.section import Reading
 from cube.compose.yamltext import NODES_MAX, yaml_tree
 from cube.model.errors import BadConfig
-from cube.model.treeread import close_word, join, kind, shown
-from cube.model.treetext import FILE
+from cube.model.parsing.tree_reader import close_word, join, kind, shown
+from cube.model.parsing.tree_text import FILE
 
 DOTENV = ".env"
 DEPTH_MAX = 8  # a file that includes one that includes one …

@@ -13,8 +13,8 @@ import msgspec
 
 from cube.compose.preparation import Build
 from cube.compose.section import ComposeSection, Reading, as_text
-from cube.model.repository import is_repository
-from cube.model.treeread import kind, shown
+from cube.model.images.repository import is_repository
+from cube.model.parsing.tree_reader import kind, shown
 
 _SERVICE = "service:"  # of additional_contexts: what another service builds
 _REMOTE = re.compile(rf"(https?|git|ssh|oci-layout|docker-image)://|git@|github\.com/|{_SERVICE}")

@@ -7,9 +7,9 @@ import re
 from cube.compose.notes import Weight
 from cube.compose.section import ComposeSection, GroupDraft
 from cube.jobfile.group import PIDS_MAX
-from cube.model.spec import COUNT_MAX, GroupSpec
-from cube.model.treeread import shown
-from cube.model.treetext import limited_int
+from cube.model.job import COUNT_MAX, GroupSpec
+from cube.model.parsing.tree_reader import shown
+from cube.model.parsing.tree_text import limited_int
 
 # The type of job that a mode asks for, where all services have it.
 MODES = {

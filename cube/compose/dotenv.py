@@ -7,8 +7,8 @@ from collections.abc import Mapping
 
 from cube.compose.interpolate import Interpolation
 from cube.model.errors import BadConfig
-from cube.model.treeread import Errors, shown
-from cube.model.treetext import decoded
+from cube.model.parsing.tree_reader import Errors, shown
+from cube.model.parsing.tree_text import decoded
 
 FILE_BYTES_MAX = 64 * 1024  # of one such file: as much as a group's environment may hold
 NAMES_MAX = 4_096

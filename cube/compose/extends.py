@@ -10,7 +10,7 @@ from cube.compose.merge import Tree, merged_service
 from cube.compose.placed import YamlNode, beneath, settled, size
 from cube.compose.placed import named as named_file
 from cube.compose.yamltext import NODES_MAX
-from cube.model.treeread import Errors, shown
+from cube.model.parsing.tree_reader import Errors, shown
 
 CHAIN_MAX = 16  # a extends b extends c …
 CHAIN_CHARS_SHOWN = 400

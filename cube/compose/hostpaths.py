@@ -1,7 +1,7 @@
 """Mounts of paths beside the compose file. A cluster has no such directory, so the path is translated:
 
 - If any service may write to it, it becomes a volume that is named after the path, whatever it contains.
-  Its files are copied into that volume (cube.model.copies).
+  Its files are copied into that volume (cube.model.storage.copies).
 - If it is read-only everywhere, each file travels with the job and is mounted by itself.
 
 A file travels as a config, or as a secret if only its owner may read it. A path is refused if its files are
@@ -17,9 +17,9 @@ from cube.compose.preparation import ValueToStore
 from cube.compose.section import Reading, kept_name
 from cube.compose.stored_values import add_value
 from cube.compose.surroundings import LocalFile
-from cube.model.copies import FILE_VOLUME_SUFFIX
-from cube.model.stored import StoredKind, StoredRef
-from cube.model.treeread import shown
+from cube.model.parsing.tree_reader import shown
+from cube.model.storage.copies import FILE_VOLUME_SUFFIX
+from cube.model.storage.stored_values import StoredKind, StoredRef
 from cube.model.units import format_size
 
 FILES_MAX = 32  # of one directory: each is a mount, of which a group has 64

@@ -8,7 +8,7 @@ from __future__ import annotations
 import re
 from collections.abc import Mapping
 
-from cube.model.treeread import Errors, join, shown
+from cube.model.parsing.tree_reader import Errors, join, shown
 
 NESTED_MAX = 8  # ${A:-${B:-…}}
 VALUE_CHARS_MAX = 64 * 1024  # of one value with variables: each nesting reads it again

@@ -6,7 +6,7 @@ import posixpath
 
 from cube.compose.hostpaths import mounts_of, settle_parts
 from cube.compose.section import ComposeSection, GroupDraft, Reading, kept_name
-from cube.model.treeread import close_word, kind, shown
+from cube.model.parsing.tree_reader import close_word, kind, shown
 
 _TYPES = ("volume", "bind", "tmpfs")
 # What is so anyway, is for other systems, or is done without by a task that works: labels of SELinux, and

@@ -19,9 +19,9 @@ from cube.compose.section import (
     job_name,
 )
 from cube.jobfile.network import ALIAS, ALIAS_ACCEPTED
-from cube.model.addresses import is_loopback
-from cube.model.spec import PARTNER_MODE, PORTS_MAX
-from cube.model.treeread import join, kind, shown
+from cube.model.job import PARTNER_MODE, PORTS_MAX
+from cube.model.parsing.addresses import is_loopback
+from cube.model.parsing.tree_reader import join, kind, shown
 from cube.model.units import whole_number
 
 _SHORT = re.compile(

@@ -10,7 +10,7 @@ from collections.abc import Mapping
 import msgspec
 
 from cube.compose.yamltext import Tagged
-from cube.model.treeread import Errors, join, shown
+from cube.model.parsing.tree_reader import Errors, join, shown
 
 PATH_CHARS_SHOWN = 200  # of a file's name
 

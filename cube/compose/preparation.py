@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import msgspec
 
-from cube.model.stored import StoredRef
+from cube.model.storage.stored_values import StoredRef
 
 
 class ValueToStore(msgspec.Struct, frozen=True):

@@ -24,10 +24,10 @@ from cube.compose.surroundings import Surroundings
 from cube.jobfile.group import NAME, NAME_ACCEPTED
 from cube.jobfile.read import parse_tree
 from cube.model.errors import BadConfig, ConfigError
-from cube.model.spec import GROUPS_MAX, JobSpec, MountSpec, MountType
-from cube.model.stored import StoredKind
-from cube.model.treeread import ERRORS_MAX, join, kind, shown
-from cube.model.treetext import FILE
+from cube.model.job import GROUPS_MAX, JobSpec, MountSpec, MountType
+from cube.model.parsing.tree_reader import ERRORS_MAX, join, kind, shown
+from cube.model.parsing.tree_text import FILE
+from cube.model.storage.stored_values import StoredKind
 
 FILES_MAX = 64  # that a project reads besides those that are named on the command line
 LOOKS_MAX = 256  # paths that services mount

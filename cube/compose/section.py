@@ -12,10 +12,11 @@ from cube.compose.notes import Note, Weight
 from cube.compose.placed import PlacedErrors, place
 from cube.compose.preparation import Build, ValueToStore
 from cube.compose.surroundings import Surroundings
-from cube.model import treeread, units
-from cube.model.stored import StoredRef
-from cube.model.treeread import INTEGER_MAX, close_word, join, kind, shown
-from cube.model.treetext import limited_int
+from cube.model import units
+from cube.model.parsing import tree_reader
+from cube.model.parsing.tree_reader import INTEGER_MAX, close_word, join, kind, shown
+from cube.model.parsing.tree_text import limited_int
+from cube.model.storage.stored_values import StoredRef
 
 ITEMS_MAX = 512  # of a list in a compose file
 TEXT_CHARS_MAX = 64 * 1024
@@ -359,7 +360,7 @@ def as_text(value: object) -> str | None:
     """A scalar as Compose makes text of it: 1.10 is a number there, and becomes 1.1."""
     if isinstance(value, float) and value.is_integer() and abs(value) < 1e21:
         return str(int(value))
-    return treeread.as_text(value)
+    return tree_reader.as_text(value)
 
 
 def _duration_ms(text: str) -> int | None:

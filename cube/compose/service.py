@@ -11,7 +11,7 @@ from cube.compose.dotenv import read_dotenv
 from cube.compose.notes import Weight
 from cube.compose.section import ComposeSection, GroupDraft, Reading, as_text, job_name
 from cube.jobfile.group import NAME
-from cube.model.treeread import close_word, join, kind, shown
+from cube.model.parsing.tree_reader import close_word, join, kind, shown
 
 SHELL = ("/bin/sh", "-c")
 HEALTH_INTERVAL_MS = 30_000  # of the specification, as are the two below

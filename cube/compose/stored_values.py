@@ -9,8 +9,8 @@ from collections.abc import Mapping
 
 from cube.compose.preparation import ValueToStore
 from cube.compose.section import ComposeSection, Reading, kept_name
-from cube.model.stored import StoredKind, StoredRef
-from cube.model.treeread import join, shown
+from cube.model.parsing.tree_reader import join, shown
+from cube.model.storage.stored_values import StoredKind, StoredRef
 from cube.model.units import format_size
 
 SOURCES = ("file", "environment", "content")  # of a value, in the order in which they are told

@@ -14,8 +14,8 @@ from typing import NoReturn
 import msgspec
 
 from cube.model.errors import BadConfig, ConfigError
-from cube.model.treeread import ERRORS_MAX, join, shown
-from cube.model.treetext import FILE, INT_DIGITS_MAX, decoded
+from cube.model.parsing.tree_reader import ERRORS_MAX, join, shown
+from cube.model.parsing.tree_text import FILE, INT_DIGITS_MAX, decoded
 
 DEPTH_MAX = 48  # the deepest path of the specification has ten levels
 NODES_MAX = 20_000  # scalars, lists and maps, each alias counted as what it stands for

@@ -34,8 +34,15 @@ from cube.config.settings import (
     TelemetrySection,
 )
 from cube.gossip.settings import GossipSettings
-from cube.model.addresses import is_loopback, is_unspecified
-from cube.model.allowed import (
+from cube.model.cluster import FINISHED_FOR_MS_MIN, FINISHED_PER_SLOT_MAX
+from cube.model.errors import BadConfig, ConfigError
+from cube.model.parsing.addresses import is_loopback, is_unspecified
+from cube.model.parsing.tree_reader import Errors, Table, shown
+from cube.model.parsing.tree_text import FILE, TEXT_BYTES_MAX, toml_tree
+from cube.model.paths import default_data_dir
+from cube.model.resources import Resources
+from cube.model.restarts import AWAY_MS_MAX
+from cube.model.security.privileges import (
     ACCOUNTS_DEFAULT,
     ALLOW_WORDS,
     ANY_USER,
@@ -43,14 +50,7 @@ from cube.model.allowed import (
     account_range,
     asks_as_process,
 )
-from cube.model.cluster import FINISHED_FOR_MS_MIN, FINISHED_PER_SLOT_MAX
-from cube.model.errors import BadConfig, ConfigError
-from cube.model.places import default_data_dir
-from cube.model.resources import Resources
-from cube.model.restarts import AWAY_MS_MAX
-from cube.model.treeread import Errors, Table, shown
-from cube.model.treetext import FILE, TEXT_BYTES_MAX, toml_tree
-from cube.model.trust import parse_join_token
+from cube.model.security.trust import parse_join_token
 from cube.model.units import format_duration
 
 PORT_FIRST_MIN = 1024  # dynamic ports below it would need root

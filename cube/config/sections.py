@@ -12,7 +12,7 @@ from typing import Any, TypeVar
 
 import msgspec
 
-from cube.model.treeread import Errors, Table, as_text, join, kind, shown, text_problem
+from cube.model.parsing.tree_reader import Errors, Table, as_text, join, kind, shown, text_problem
 
 INTEGER_MAX = 1 << 31
 LABELS_MAX = 64

@@ -11,9 +11,9 @@ import enum
 import msgspec
 
 from cube.gossip.settings import GossipSettings
-from cube.model.allowed import ACCOUNTS_DEFAULT, USERS_DEFAULT
+from cube.model.job import PlacementPolicy
 from cube.model.resources import NOTHING, Resources
-from cube.model.spec import PlacementPolicy
+from cube.model.security.privileges import ACCOUNTS_DEFAULT, USERS_DEFAULT
 
 LOOPBACK = "127.0.0.1"
 HTTP_PORT = 7700  # also of an address in `join` that names none

@@ -21,7 +21,7 @@ from pathlib import Path
 from cube.model.errors import DriverFailed
 from cube.model.ids import NodeId, TaskId
 from cube.model.launch import Launch, LaunchFile
-from cube.model.stored import StoredKind
+from cube.model.storage.stored_values import StoredKind
 
 MEMORY = frozenset({"tmpfs", "ramfs"})
 ROOTS = ("/run", "/dev/shm")  # the first is root's alone; which is one where it cannot be written

@@ -11,8 +11,8 @@ import logging
 import socket
 from collections.abc import Callable
 
-from cube.model.addresses import join_address
-from cube.model.log_throttle import LogThrottle
+from cube.model.diagnostics.log_throttle import LogThrottle
+from cube.model.parsing.addresses import join_address
 
 ACCEPTS_PER_TURN_MAX = 16  # then others of the loop have their turn
 AGAIN_S = 1.0  # out of descriptors or memory: looked away for so long, or the loop would spin

@@ -8,7 +8,7 @@ import os
 from pathlib import Path
 
 from cube.model.errors import Unavailable
-from cube.model.places import LOCK_FILE
+from cube.model.paths import LOCK_FILE
 
 FILE_BYTES_MAX = 16 << 20  # small files only; a larger one is damage, not ours
 

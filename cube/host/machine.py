@@ -9,9 +9,9 @@ from pathlib import Path
 
 import psutil
 
-from cube.model.addresses import is_loopback
+from cube.model.diagnostics.node_gc import DiskRoom
 from cube.model.errors import Unavailable
-from cube.model.node_gc import DiskRoom
+from cube.model.parsing.addresses import is_loopback
 from cube.model.resources import Resources
 from cube.ports.cluster import MemberStats
 

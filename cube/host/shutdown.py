@@ -8,7 +8,7 @@ import os
 import signal
 from pathlib import Path
 
-from cube.model.places import BOOTED
+from cube.model.paths import BOOTED
 
 ANSWER_S = 1.0  # systemd answers in milliseconds
 

@@ -12,9 +12,9 @@ from cube.images.blob_transfers import BlobTransfers, write_all
 from cube.images.core.blob_placement import Spread
 from cube.model.errors import Unavailable
 from cube.model.ids import NodeId
+from cube.model.images.manifests import MANIFEST_BYTES_MAX
+from cube.model.images.repository import Blob, digest_of
 from cube.model.lifecycle import NodeStatus
-from cube.model.manifests import MANIFEST_BYTES_MAX
-from cube.model.repository import Blob, digest_of
 from cube.ports.blob_parts import (
     Arriving,
     BlobPeers,

@@ -10,8 +10,8 @@ from cube.images.blob_members import BlobMembers
 from cube.images.core.blob_placement import COPIES, ranked, responding
 from cube.model.errors import Unavailable
 from cube.model.ids import NodeId
+from cube.model.images.repository import Blob
 from cube.model.lifecycle import NodeStatus
-from cube.model.repository import Blob
 from cube.ports.blob_parts import BlobPeers, BlobStore, Holding, HoldRequest
 from cube.ports.blobs import Secured
 

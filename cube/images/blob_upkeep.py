@@ -18,10 +18,10 @@ from cube.images.core.blob_placement import (
     share_of,
     upkeep,
 )
+from cube.model.diagnostics.node_gc import DiskRoom
 from cube.model.errors import Unavailable
 from cube.model.ids import NodeId
-from cube.model.node_gc import DiskRoom
-from cube.model.repository import Blob
+from cube.model.images.repository import Blob
 
 LOOK_S = 10.0
 FETCHED_AT_ONCE = 2  # what users wait for comes first

@@ -17,10 +17,10 @@ from cube.images.core.image_gc import (
     room_wanted_bytes,
 )
 from cube.model.cluster import ClusterState
+from cube.model.diagnostics.node_gc import DiskRoom, ImageVerdict
 from cube.model.errors import DriverFailed, Unavailable
 from cube.model.ids import NodeId
-from cube.model.images import ImagePulled, canonical
-from cube.model.node_gc import DiskRoom, ImageVerdict
+from cube.model.images.references import ImagePulled, canonical
 from cube.model.units import format_size
 from cube.ports.clock import Clock
 from cube.ports.disk import Disk

@@ -18,9 +18,9 @@ from cube.asyncutil.single_flight import SingleFlight
 from cube.images.core.sharing import fetchers, is_public, public_name, ranked_by
 from cube.model.errors import Unavailable
 from cube.model.ids import NodeId
-from cube.model.manifests import MANIFEST_BYTES_MAX, OCI_IMAGE, OCI_INDEX
-from cube.model.repository import BLOB_DIGEST
-from cube.model.sharing import Fetched, FetchRequest, Part
+from cube.model.images.manifests import MANIFEST_BYTES_MAX, OCI_IMAGE, OCI_INDEX
+from cube.model.images.repository import BLOB_DIGEST
+from cube.model.images.sharing import Fetched, FetchRequest, Part
 from cube.ports.blobs import ClusterBlobs
 from cube.ports.clock import Clock
 from cube.ports.sharing import PublicRegistries, SharingPeers

@@ -7,7 +7,7 @@ from collections.abc import Iterator
 import msgspec
 
 from cube.jobfile.render import Tree, diff, render
-from cube.model.spec import GroupSpec, JobSpec
+from cube.model.job import GroupSpec, JobSpec
 
 _ALWAYS_TOLD = frozenset({"name", "type", "count", "driver", "image", "command"})
 

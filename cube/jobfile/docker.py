@@ -6,10 +6,10 @@ import ipaddress
 import re
 
 from cube.jobfile.ulimits import read_ulimits
-from cube.model import allowed
-from cube.model.spec import DockerOptions, DriverName
-from cube.model.stored import NAME
-from cube.model.treeread import Table, as_text, kind, near_name, shown, text_problem
+from cube.model.job import DockerOptions, DriverName
+from cube.model.parsing.tree_reader import Table, as_text, kind, near_name, shown, text_problem
+from cube.model.security import privileges
+from cube.model.storage.stored_values import NAME
 
 DOCKER_LIST_MAX = 128
 DOCKER_LABELS_MAX = 128
@@ -99,9 +99,9 @@ def _words(
 def _capabilities(table: Table, key: str, accepted: str) -> tuple[str, ...]:
     words = _words(table, key, _CAPABILITY, accepted)
     for position, word in enumerate(words):
-        name = allowed.capability(word)
-        if name != allowed.ALL and name not in allowed.ALL_CAPABILITIES:
-            near = near_name(name, allowed.ALL_CAPABILITIES)
+        name = privileges.capability(word)
+        if name != privileges.ALL and name not in privileges.ALL_CAPABILITIES:
+            near = near_name(name, privileges.ALL_CAPABILITIES)
             hint = f"did you mean `{near}`?" if near else accepted
             _refuse(table, key, position, f"{shown(word)} is not a capability", hint)
     return words

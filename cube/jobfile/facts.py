@@ -9,7 +9,7 @@ from cube.jobfile.read import parse_tree
 from cube.jobfile.render import render
 from cube.jobfile.toml import toml_value
 from cube.model.errors import BadConfig
-from cube.model.spec import MountType
+from cube.model.job import MountType
 
 Tree = dict[str, Any]
 

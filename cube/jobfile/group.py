@@ -1,6 +1,6 @@
 """One group of a job tree as a GroupSpec. The relations between groups are jobfile's.
 
-Every default is the one of cube.model.spec; those that depend on the job's type, the driver or
+Every default is the one of cube.model.job; those that depend on the job's type, the driver or
 another key are made here. Sections that need more than a screen are in parts.py.
 """
 
@@ -21,10 +21,8 @@ from cube.jobfile.network import (
 from cube.jobfile.parts import absolute, read_checks, read_mounts, read_placement
 from cube.jobfile.stored import not_kernels
 from cube.jobfile.ulimits import read_ulimits
-from cube.model import servicename, signals
-from cube.model.images import REFERENCE, REFERENCE_CHARS_MAX
-from cube.model.resources import Resources
-from cube.model.spec import (
+from cube.model.images.references import REFERENCE, REFERENCE_CHARS_MAX
+from cube.model.job import (
     ARGV_BYTES_MAX,
     ARGV_MAX,
     COUNT_MAX,
@@ -46,9 +44,12 @@ from cube.model.spec import (
     UpdateOrder,
     UpdatePolicy,
 )
-from cube.model.stored import NAME as SECRET_NAME
-from cube.model.stored import NAME_ACCEPTED as SECRET_NAME_ACCEPTED
-from cube.model.treeread import Table, as_text, kind, shown, text_problem
+from cube.model.network import service_names
+from cube.model.parsing import signals
+from cube.model.parsing.tree_reader import Table, as_text, kind, shown, text_problem
+from cube.model.resources import Resources
+from cube.model.storage.stored_values import NAME as SECRET_NAME
+from cube.model.storage.stored_values import NAME_ACCEPTED as SECRET_NAME_ACCEPTED
 from cube.model.units import DURATION_MS_MAX, format_duration
 
 DOCKER_MEMORY_MIN = 6 << 20  # the engine refuses a limit below 6 MiB
@@ -272,7 +273,7 @@ def _env(table: Table) -> tuple[dict[str, str | SecretRef], dict[str, str]]:
             inner = table.inner(name, value)
             if inner.has("service"):
                 services[name] = inner.text(
-                    "service", pattern=servicename.NAME, accepted=servicename.NAME_ACCEPTED
+                    "service", pattern=service_names.NAME, accepted=service_names.NAME_ACCEPTED
                 )
             else:
                 env[name] = SecretRef(

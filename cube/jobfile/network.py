@@ -4,11 +4,11 @@ from __future__ import annotations
 
 import re
 
-from cube.model.addresses import PORT_MAX, is_loopback
-from cube.model.ingress import site_name, site_port
-from cube.model.network import ALIASES_MAX, NETWORKS_MAX
-from cube.model.spec import PORTS_MAX, DriverName, GroupSpec, PortSpec, Protocol
-from cube.model.treeread import Table, join, shown
+from cube.model.job import PORTS_MAX, DriverName, GroupSpec, PortSpec, Protocol
+from cube.model.network.addressing import ALIASES_MAX, NETWORKS_MAX
+from cube.model.network.ingress import site_name, site_port
+from cube.model.parsing.addresses import PORT_MAX, is_loopback
+from cube.model.parsing.tree_reader import Table, join, shown
 
 NAME = re.compile(r"[a-z0-9]([a-z0-9-]{0,61}[a-z0-9])?")
 NAME_ACCEPTED = "accepted: a-z, 0-9 and -, 1 to 63 characters, no - at either end"

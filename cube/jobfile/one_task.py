@@ -12,9 +12,9 @@ from collections.abc import Mapping, Sequence
 from cube.jobfile.group import NAME
 from cube.jobfile.read import parse_tree
 from cube.model.errors import BadConfig, ConfigError
-from cube.model.spec import NAME_CHARS_MAX, DriverName, JobSpec
-from cube.model.treeread import Errors, Table, as_text, shown
-from cube.model.treetext import json_tree
+from cube.model.job import NAME_CHARS_MAX, DriverName, JobSpec
+from cube.model.parsing.tree_reader import Errors, Table, as_text, shown
+from cube.model.parsing.tree_text import json_tree
 
 GROUP = "main"  # the one group of a one-task job
 BOOK_ID = "book.task.id"  # meta key: the id by which the book's client knows the task

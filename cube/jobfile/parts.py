@@ -8,9 +8,7 @@ import re
 import msgspec
 
 from cube.jobfile.stored import MODE, not_kernels, read_stored_mount
-from cube.model import patterns
-from cube.model.copies import FILE_VOLUME_SUFFIX, is_file_volume, volume_at
-from cube.model.spec import (
+from cube.model.job import (
     ARGV_BYTES_MAX,
     ARGV_MAX,
     CHECKS_MAX,
@@ -31,8 +29,10 @@ from cube.model.spec import (
     PortSpec,
     Protocol,
 )
-from cube.model.treeread import Table, as_text, kind, shown, text_problem
-from cube.model.volumes import plain_path
+from cube.model.parsing import patterns
+from cube.model.parsing.tree_reader import Table, as_text, kind, shown, text_problem
+from cube.model.storage.copies import FILE_VOLUME_SUFFIX, is_file_volume, volume_at
+from cube.model.storage.volumes import plain_path
 
 INTERVAL_MS_MIN = 100  # of checks: a task must not keep its agent busy
 TIMEOUT_MS_MIN = 10

@@ -8,9 +8,8 @@ import difflib
 import msgspec
 
 from cube.jobfile.group import NAME, NAME_ACCEPTED, read_group
-from cube.model import patterns, servicename
 from cube.model.errors import BadConfig
-from cube.model.spec import (
+from cube.model.job import (
     CONDITIONS_MAX,
     COUNT_MAX,
     GROUPS_MAX,
@@ -27,8 +26,10 @@ from cube.model.spec import (
     Overlap,
     Protocol,
 )
-from cube.model.treeread import Errors, Table, as_text, join, kind, shown, text_problem
-from cube.model.treetext import json_tree, toml_tree
+from cube.model.network import service_names
+from cube.model.parsing import patterns
+from cube.model.parsing.tree_reader import Errors, Table, as_text, join, kind, shown, text_problem
+from cube.model.parsing.tree_text import json_tree, toml_tree
 
 META_MAX = 64
 META_KEY_CHARS_MAX = 128
@@ -279,11 +280,11 @@ def _services(groups: dict[str, GroupSpec], tables: dict[str, Table], job: str) 
     spec = JobSpec(name=job, type=JobType.SERVICE, groups=groups)
     for name, group in groups.items():
         for variable, text in group.env_services.items():
-            job_name, group_name, port = servicename.split(text, job) if text else ("", "", "")
+            job_name, group_name, port = service_names.split(text, job) if text else ("", "", "")
             if not text or job_name != job:
                 continue
-            found = servicename.service_in(spec, group_name, port)
-            if isinstance(found, servicename.NoAddress):
+            found = service_names.service_in(spec, group_name, port)
+            if isinstance(found, service_names.NoAddress):
                 near = tables[name].errors.near(group_name, groups)
                 hint = "" if group_name in groups else near
                 path = join(tables[name].at("env"), variable)

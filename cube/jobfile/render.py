@@ -6,7 +6,7 @@ bytes, cpu cores. What is not set is null; what the driver or the type has no us
 
 from __future__ import annotations
 
-from cube.model.spec import (
+from cube.model.job import (
     Affinity,
     CheckSpec,
     CheckType,

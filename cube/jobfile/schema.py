@@ -12,7 +12,7 @@ from cube.jobfile.network import NAME
 from cube.jobfile.read import read_job
 from cube.jobfile.reference import SECTIONS
 from cube.model import units
-from cube.model.treeread import LINE_CHARS_MAX, Errors, Table
+from cube.model.parsing.tree_reader import LINE_CHARS_MAX, Errors, Table
 
 Schema = dict[str, Any]
 E = TypeVar("E", bound=enum.StrEnum)

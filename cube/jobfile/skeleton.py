@@ -14,7 +14,7 @@ from cube.jobfile.facts import REQUIRED, Tree, default_of, named, table_at
 from cube.jobfile.read import parse_tree
 from cube.jobfile.reference import SECTIONS, Key
 from cube.model.errors import BadConfig
-from cube.model.spec import CheckType, DriverName, MountType
+from cube.model.job import CheckType, DriverName, MountType
 
 WIDTH = 96
 CONDITIONS = "groups.X.placement.affinities[]"  # its keys stand in the values of [placement]

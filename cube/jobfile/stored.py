@@ -9,10 +9,10 @@ from __future__ import annotations
 
 import re
 
-from cube.model.allowed import is_kernels
-from cube.model.spec import ID_MAX, DriverName, MountSpec, MountType
-from cube.model.stored import KIND_OF_MOUNT, NAME, NAME_ACCEPTED
-from cube.model.treeread import Table, kind, shown
+from cube.model.job import ID_MAX, DriverName, MountSpec, MountType
+from cube.model.parsing.tree_reader import Table, kind, shown
+from cube.model.security.privileges import is_kernels
+from cube.model.storage.stored_values import KIND_OF_MOUNT, NAME, NAME_ACCEPTED
 
 DIRECTORY = {MountType.SECRET: "/run/secrets", MountType.CONFIG: "/run/configs"}
 VARIABLE = {MountType.SECRET: "CUBE_SECRETS_DIR", MountType.CONFIG: "CUBE_CONFIGS_DIR"}

@@ -8,7 +8,7 @@ import re
 from cube.jobfile.keys import DURATION_KEYS, SIZE_KEYS
 from cube.jobfile.read import parse_tree
 from cube.jobfile.render import Tree, render
-from cube.model.spec import JobSpec
+from cube.model.job import JobSpec
 from cube.model.units import exact_duration, exact_size
 
 LINE_CHARS_MAX = 88  # of a list on one line

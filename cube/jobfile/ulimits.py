@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import difflib
 
-from cube.model.spec import DriverName, Ulimit
-from cube.model.treeread import Table
+from cube.model.job import DriverName, Ulimit
+from cube.model.parsing.tree_reader import Table
 
 ULIMIT_MAX = (1 << 63) - 1
 # What both the engine and the kernel know; each has one more that the other lacks.

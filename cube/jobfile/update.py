@@ -10,7 +10,7 @@ import msgspec
 
 from cube.jobfile.diff import SpecChange, spec_changes
 from cube.jobfile.keys import SIZE_KEYS
-from cube.model.spec import JobSpec
+from cube.model.job import JobSpec
 from cube.model.units import exact_size
 
 EDITS_MAX = 32  # paths that a version remembers: more than anybody changes by single commands

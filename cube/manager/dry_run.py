@@ -10,8 +10,8 @@ import msgspec
 from cube.manager.simulation import Simulation
 from cube.model import commands as c
 from cube.model.cluster import ClusterState, Job
-from cube.model.dryrun import DryRun, GroupEffect, JobEffect, Move
-from cube.model.explain import Explanation, ExplanationKind
+from cube.model.diagnostics.dry_run import DryRun, GroupEffect, JobEffect, Move
+from cube.model.diagnostics.explain import Explanation, ExplanationKind
 from cube.model.ids import JobId
 from cube.model.levels import usable
 from cube.model.outcome import JobAccepted, Rejected, RejectReason

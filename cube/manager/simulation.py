@@ -15,9 +15,9 @@ from cube.model.cluster import ClusterState
 from cube.model.deployment import DeploymentAction, DeploymentStatus, DeploymentStep
 from cube.model.events import TaskEvent
 from cube.model.ids import CommandId, JobId, NodeId, TaskId
+from cube.model.job import JobType
 from cube.model.lifecycle import Desired, Health, NodeStatus, TaskState
 from cube.model.outcome import Done, Outcome, PlanApplied
-from cube.model.spec import JobType
 from cube.model.task import Task
 from cube.scheduler.plan import Scheduler
 from cube.scheduler.precheck import draining_nodes

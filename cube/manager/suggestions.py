@@ -10,7 +10,7 @@ import msgspec
 from cube.manager.simulation import Simulation
 from cube.model import commands as c
 from cube.model.cluster import ClusterState, Job
-from cube.model.explain import Explanation, ExplanationKind
+from cube.model.diagnostics.explain import Explanation, ExplanationKind
 from cube.model.outcome import Rejected
 from cube.model.task import Task
 from cube.scheduler import filters

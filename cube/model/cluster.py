@@ -11,28 +11,28 @@ from collections.abc import Collection, Iterator
 import immutables
 import msgspec
 
-from cube.model.apps import App
-from cube.model.certificates import CertificateSettings, Challenge, SiteCertificate
-from cube.model.cronrun import CronState
+from cube.model.cron_runs import CronState
 from cube.model.deployment import Deployment
 from cube.model.ids import ClusterId, CommandId, JobId, NodeId, TaskId
-from cube.model.images import digest_in
-from cube.model.ingress import IngressSettings
+from cube.model.images.references import digest_in
+from cube.model.images.repository import Repository, split_own
+from cube.model.job import GroupSpec, JobSpec, JobType, PlacementPolicy, Protocol, same_container
 from cube.model.launch import DriverInfo
 from cube.model.lifecycle import BRAKED, NodeStatus, TaskState
-from cube.model.network import Mesh, NetworkSettings
+from cube.model.network.addressing import Mesh, NetworkSettings
+from cube.model.network.certificates import CertificateSettings, Challenge, SiteCertificate
+from cube.model.network.ingress import IngressSettings
+from cube.model.network.service_names import NamedPort, NoAddress, service_in, split
 from cube.model.outcome import Outcome
-from cube.model.repository import Repository, split_own
 from cube.model.resources import NOTHING, Resources
-from cube.model.rotation import NO_KEY_FACTS, NodeKeyFacts
-from cube.model.servicename import NamedPort, NoAddress, service_in, split
-from cube.model.spec import GroupSpec, JobSpec, JobType, PlacementPolicy, Protocol, same_container
-from cube.model.stored import Stored, refs_in_tasks
+from cube.model.security.apps import App
+from cube.model.security.rotation import NO_KEY_FACTS, NodeKeyFacts
+from cube.model.security.trust import NO_TRUST, TrustState
+from cube.model.storage.stored_values import Stored, refs_in_tasks
+from cube.model.storage.volumes import Volume, volume_key
 from cube.model.tally import JobTally, tally_of
 from cube.model.task import Task
-from cube.model.taskids import NO_JOB_TASKS, JobTaskIds, TaskIdSet
-from cube.model.trust import NO_TRUST, TrustState
-from cube.model.volumes import Volume, volume_key
+from cube.model.task_ids import NO_JOB_TASKS, JobTaskIds, TaskIdSet
 
 OUTCOMES_MAX = 10_000  # remembered commands: more than any client can have in flight
 MESSAGE_CHARS_MAX = 500  # of a reason shown to people
@@ -338,7 +338,7 @@ class ClusterState(msgspec.Struct, frozen=True, kw_only=True):
     # By port_key: the jobs that want it on every node, by id. The first has it; a rollback may add another.
     published: immutables.Map[int, tuple[JobId, ...]] = immutables.Map()
     outcome_order: immutables.Map[int, CommandId] = immutables.Map()
-    # Tasks that are `ending`, by what they write (model.volumes.written_by).
+    # Tasks that are `ending`, by what they write (model.storage.volumes.written_by).
     ending: immutables.Map[str, immutables.Map[TaskId, None]] = immutables.Map()
     # By name: the ids of deleted jobs of which tasks are left. Another job may have the name by now.
     removed: immutables.Map[str, tuple[JobId, ...]] = immutables.Map()
@@ -366,7 +366,7 @@ class ClusterState(msgspec.Struct, frozen=True, kw_only=True):
         return node_id if node is None else node.name
 
     def service_named(self, text: str, own_job: str) -> NamedPort | NoAddress:
-        """What a group of `own_job` calls `text`: cube.model.servicename."""
+        """What a group of `own_job` calls `text`: cube.model.network.service_names."""
         job_name, group, port = split(text, own_job)
         job = self.job_named(job_name)
         if job is None:

@@ -7,23 +7,23 @@ from __future__ import annotations
 
 import msgspec
 
-from cube.model.apps import ChangeApp
-from cube.model.audit import AuditNote
-from cube.model.certificates import CertificateSettings, SiteCertificate
 from cube.model.cluster import ClusterSettings, NodeFacts
-from cube.model.cronrun import RunStatus
+from cube.model.cron_runs import RunStatus
 from cube.model.deployment import DeploymentAction, DeploymentStep
 from cube.model.ids import ClusterId, CommandId, JobId, NodeId, TaskId
-from cube.model.ingress import IngressSettings
+from cube.model.images.repository import PushedImage
+from cube.model.job import JobSpec, PlacementPolicy
 from cube.model.lifecycle import Health, NodeStatus, TaskState
-from cube.model.network import NetworkSettings
-from cube.model.repository import PushedImage
+from cube.model.network.addressing import NetworkSettings
+from cube.model.network.certificates import CertificateSettings, SiteCertificate
+from cube.model.network.ingress import IngressSettings
 from cube.model.restarts import AnnounceRestart
-from cube.model.rotation import ResealedValue, RotationPhase
-from cube.model.spec import JobSpec, PlacementPolicy
-from cube.model.stored import StoredKind
-from cube.model.trust import GossipKey, RevokeTokens, TokenRecord, TokenRole
-from cube.model.volumes import RelocateVolume
+from cube.model.security.apps import ChangeApp
+from cube.model.security.audit import AuditNote
+from cube.model.security.rotation import ResealedValue, RotationPhase
+from cube.model.security.trust import GossipKey, RevokeTokens, TokenRecord, TokenRole
+from cube.model.storage.stored_values import StoredKind
+from cube.model.storage.volumes import RelocateVolume
 
 PLACEMENTS_MAX = 10_000  # in one plan; the scheduler's have 3,000 at most
 REPORTS_MAX = 1_000  # in one ReportTasks

@@ -7,9 +7,9 @@ import enum
 import msgspec
 
 from cube.model.ids import ClusterId, NodeId, TaskId
+from cube.model.job import DockerOptions, MountSpec, Protocol, Ulimit
 from cube.model.lifecycle import Health
-from cube.model.spec import DockerOptions, MountSpec, Protocol, Ulimit
-from cube.model.stored import StoredRef
+from cube.model.storage.stored_values import StoredRef
 
 
 class LaunchPort(msgspec.Struct, frozen=True):
@@ -56,7 +56,7 @@ class LaunchFile(msgspec.Struct, frozen=True, kw_only=True):
     """A secret or config as a file of the task, in memory and never on a disk, read-only. `target`: a
     path in the container; with a process a name in the directory of its kind. Of `uid` and `gid`, None
     is whoever the task runs as. `data` is empty until the launch is about to be made real. With `copy_to`
-    the file is written into a volume instead (cube.model.copies)."""
+    the file is written into a volume instead (cube.model.storage.copies)."""
 
     value: LaunchValue
     target: str

@@ -18,7 +18,7 @@ import msgspec
 
 from cube.model import commands as c
 from cube.model.cluster import ClusterState
-from cube.model.content import default_of
+from cube.model.encoding.content import default_of
 from cube.model.restarts import AnnounceRestart
 from cube.model.units import listed
 

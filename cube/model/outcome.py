@@ -7,7 +7,7 @@ import enum
 import msgspec
 
 from cube.model.ids import JobId, NodeId, TaskId
-from cube.model.stored import StoredKind
+from cube.model.storage.stored_values import StoredKind
 
 
 class RejectReason(enum.StrEnum):

@@ -3,9 +3,9 @@
 from __future__ import annotations
 
 from cube.model.cluster import ClusterState, Job, JobVersion
-from cube.model.ingress import INGRESS_JOB, ingress_job
-from cube.model.repository import split_own
-from cube.model.trust import TokenRole, TrustState
+from cube.model.images.repository import split_own
+from cube.model.network.ingress import INGRESS_JOB, ingress_job
+from cube.model.security.trust import TokenRole, TrustState
 
 RESERVED = (
     f"only an operator may change job {INGRESS_JOB}, or a secret, config or image that it uses"

@@ -7,7 +7,7 @@ from typing import Annotated, Literal
 
 import msgspec
 
-from cube.model.spec import ID_MAX
+from cube.model.job import ID_MAX
 
 ROWS_DEFAULT, COLUMNS_DEFAULT = 24, 80  # of a terminal whose size nobody knows
 SIDE_MAX = 10_000  # rows or columns: what is more is no terminal

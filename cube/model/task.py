@@ -5,10 +5,10 @@ from __future__ import annotations
 import msgspec
 
 from cube.model.ids import JobId, NodeId, TaskId, task_name
+from cube.model.job import Protocol
 from cube.model.lifecycle import ENDED, Desired, Health, TaskState
 from cube.model.reasons import PREEMPTED, StopReason, stop_reason_of
 from cube.model.resources import NOTHING, Resources
-from cube.model.spec import Protocol
 
 HISTORY_MAX = 20  # entries kept per task: a crash loop must not grow the state
 EXECS_MAX = 8  # of those that people ran beside a task: the last ones; events have had all
@@ -52,7 +52,9 @@ class Task(msgspec.Struct, frozen=True, kw_only=True, gc=False):
     driver: str = ""
     resources: Resources = NOTHING
     ports: tuple[TaskPort, ...] = ()
-    number: int = 0  # its address on its node (model.network.task_address); writer: apply; 0: none
+    number: int = (
+        0  # its address on its node (model.network.addressing.task_address); writer: apply; 0: none
+    )
     created_at_ms: int = 0
     # Index of the entry that placed it: above that of every task the slot had before. Writer: apply.
     fence: int = 0

@@ -14,7 +14,7 @@ from cube.cluster.state_feed import States
 from cube.model.cluster import ClusterState
 from cube.model.errors import DriverFailed, Unavailable
 from cube.model.ids import NodeId
-from cube.model.spec import Protocol as PortProtocol
+from cube.model.job import Protocol as PortProtocol
 from cube.network.core.host_interface import Network
 from cube.network.core.plan import Planner
 from cube.network.core.values import NodeNetwork

@@ -8,9 +8,9 @@ import logging
 from collections.abc import Callable
 
 from cube.model.cluster import ClusterState
+from cube.model.diagnostics.path_faults import answers_probes
 from cube.model.errors import Unavailable
-from cube.model.network import UNREACHABLE_MAX, Firewall, PathReport
-from cube.model.path_faults import answers_probes
+from cube.model.network.addressing import UNREACHABLE_MAX, Firewall, PathReport
 from cube.network.core.host_interface import PathProbe
 from cube.network.core.probing import broken_paths, count_misses, next_targets
 from cube.network.core.values import NodeNetwork

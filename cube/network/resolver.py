@@ -8,7 +8,7 @@ from collections.abc import Callable
 
 from cube.model.cluster import ClusterState
 from cube.model.errors import Unavailable
-from cube.model.network import gateway
+from cube.model.network.addressing import gateway
 from cube.network.core.dns_interface import NameServer
 from cube.network.core.names import Forward, NameTable, answer, failed
 from cube.network.core.values import NodeNetwork

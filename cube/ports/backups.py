@@ -5,7 +5,7 @@ from typing import Protocol
 
 import msgspec
 
-from cube.model.savedstate import SavedHeader
+from cube.model.encoding.saved_state import SavedHeader
 
 Encode = Callable[[], tuple[SavedHeader, list[bytes]]]
 

@@ -11,7 +11,7 @@ from typing import Protocol
 
 import msgspec
 
-from cube.model.repository import Blob
+from cube.model.images.repository import Blob
 
 PIECE_BYTES = 1 << 20
 

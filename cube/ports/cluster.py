@@ -8,7 +8,6 @@ from typing import Protocol
 
 import msgspec
 
-from cube.model.audit import AuditNote
 from cube.model.cluster import ClusterState
 from cube.model.commands import (
     BeginCaRotation,
@@ -18,16 +17,17 @@ from cube.model.commands import (
     SetNodeStatus,
     SubmitJob,
 )
-from cube.model.dryrun import DryRun
+from cube.model.diagnostics.dry_run import DryRun
+from cube.model.diagnostics.explain import Explanation
+from cube.model.encoding.saved_state import SavedHeader
 from cube.model.events import Event
-from cube.model.explain import Explanation
 from cube.model.ids import CommandId, NodeId
 from cube.model.launch import LogChunk, TaskStats
 from cube.model.outcome import Outcome
-from cube.model.savedstate import SavedHeader
+from cube.model.security.audit import AuditNote
+from cube.model.security.trust import ApiToken, JoinToken
 from cube.model.sessions import ExecCaller, ExecOrder
 from cube.model.task import Task
-from cube.model.trust import ApiToken, JoinToken
 from cube.ports.log import LogPosition, LogStatus, Progress
 from cube.ports.node_gc import NodeGc
 from cube.ports.session import Session

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Protocol, runtime_checkable
 
-from cube.model.spec import Protocol as PortProtocol
+from cube.model.job import Protocol as PortProtocol
 
 
 class HostPorts(Protocol):

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 from typing import Protocol, runtime_checkable
 
-from cube.model.images import ImagePulled, ImageSeen
+from cube.model.images.references import ImagePulled, ImageSeen
 
 
 @runtime_checkable

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Protocol
 
-from cube.model.node_gc import Cleaned, Waste
+from cube.model.diagnostics.node_gc import Cleaned, Waste
 
 
 class NodeGc(Protocol):

@@ -8,7 +8,7 @@ from __future__ import annotations
 from collections.abc import AsyncGenerator
 from typing import Protocol
 
-from cube.model.sharing import Fetched, FetchRequest
+from cube.model.images.sharing import Fetched, FetchRequest
 
 
 class PublicRegistries(Protocol):

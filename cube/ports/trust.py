@@ -10,7 +10,7 @@ from typing import Protocol
 import msgspec
 
 from cube.model.ids import ClusterId, NodeId
-from cube.model.trust import CertificateIdentity, NodeKeys
+from cube.model.security.trust import CertificateIdentity, NodeKeys
 
 
 class EnrolRequest(msgspec.Struct, frozen=True, kw_only=True):

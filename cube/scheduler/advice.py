@@ -2,9 +2,9 @@
 
 from __future__ import annotations
 
-from cube.model.explain import Reason
+from cube.model.diagnostics.explain import Reason
+from cube.model.diagnostics.refusals import BAD_OPTION, KEYS, OF_IMAGE, PORT_TAKEN, TELLS_WHAT_TO_DO
 from cube.model.reasons import IMAGE_CHECK, TaskReason, task_reason_of
-from cube.model.refusals import BAD_OPTION, KEYS, OF_IMAGE, PORT_TAKEN, TELLS_WHAT_TO_DO
 
 
 def is_of_job(code: str) -> bool:

@@ -6,9 +6,9 @@ import functools
 import re
 from typing import TypeVar
 
-from cube.model import patterns
 from cube.model.cluster import Node
-from cube.model.spec import Affinity, Constraint, Operator
+from cube.model.job import Affinity, Constraint, Operator
+from cube.model.parsing import patterns
 
 VERSION_CHARS_MAX = 128  # longer is text: numbers of thousands of digits are no numbers
 

@@ -18,11 +18,11 @@ from cronsim import CronSim
 
 from cube.model.cluster import ClusterState, Job
 from cube.model.commands import RunEnd, RunStep
-from cube.model.cronrun import DUE_COUNTED_MAX, RUNS_ACTIVE_MAX, RunStatus
-from cube.model.explain import Explanation, ExplanationKind, Reason
+from cube.model.cron_runs import DUE_COUNTED_MAX, RUNS_ACTIVE_MAX, RunStatus
+from cube.model.diagnostics.explain import Explanation, ExplanationKind, Reason
 from cube.model.ids import JobId
+from cube.model.job import CronSpec, Overlap
 from cube.model.lifecycle import TaskState
-from cube.model.spec import CronSpec, Overlap
 from cube.model.task import Task
 from cube.model.units import format_duration
 from cube.scheduler import dependencies

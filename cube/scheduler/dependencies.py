@@ -6,11 +6,11 @@ from collections.abc import Collection, Sequence
 
 from cube.model.cluster import ClusterState, Job
 from cube.model.ids import JobId
-from cube.model.servicename import NoAddress, split
-from cube.model.spec import GroupSpec, JobSpec, JobType
+from cube.model.job import GroupSpec, JobSpec, JobType
+from cube.model.network.service_names import NoAddress, split
+from cube.model.parsing.tree_reader import NEAR_MAX, join, near_name
 from cube.model.task import Task
-from cube.model.taskids import JobTaskIds
-from cube.model.treeread import NEAR_MAX, join, near_name
+from cube.model.task_ids import JobTaskIds
 from cube.scheduler import filters
 from cube.scheduler.failures import BAD_ENDS, last_words
 from cube.scheduler.ports import WARNINGS_MAX

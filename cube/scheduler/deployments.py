@@ -6,8 +6,8 @@ from collections.abc import Iterable, Sequence
 
 from cube.model.cluster import ClusterState, Job
 from cube.model.deployment import Deployment, DeploymentStatus, DeploymentStep
+from cube.model.job import GroupSpec, OnCheckFailure, OnUpdateFailure
 from cube.model.lifecycle import PARTITIONED, Desired, Health, TaskState
-from cube.model.spec import GroupSpec, OnCheckFailure, OnUpdateFailure
 from cube.model.task import Task
 from cube.model.units import format_duration
 from cube.scheduler import dependencies

@@ -7,11 +7,11 @@ from collections.abc import Sequence
 from typing import assert_never
 
 from cube.model.cluster import Job
-from cube.model.explain import Reason
+from cube.model.diagnostics.explain import Reason
 from cube.model.ids import NodeId
+from cube.model.job import GroupSpec
 from cube.model.lifecycle import NO_FAILURES, TaskState
 from cube.model.reasons import TaskReason, cause_in, task_reason_of, with_exit_code
-from cube.model.spec import GroupSpec
 from cube.model.task import Task
 from cube.model.units import format_duration
 from cube.scheduler.restart import up_to_date

@@ -15,14 +15,14 @@ from typing import assert_never
 
 import msgspec
 
-from cube.model.allowed import ALLOW, asks, asks_as_process, lacking, refusal
 from cube.model.cluster import ClusterState, Node, port_key
-from cube.model.explain import Obstacle, Reason
+from cube.model.diagnostics.explain import Obstacle, Reason
 from cube.model.ids import NodeId
+from cube.model.job import Constraint, DriverName, GroupSpec, Protocol
 from cube.model.lifecycle import NodeStatus
 from cube.model.resources import Resources
 from cube.model.restarts import restarting
-from cube.model.spec import Constraint, DriverName, GroupSpec, Protocol
+from cube.model.security.privileges import ALLOW, asks, asks_as_process, lacking, refusal
 from cube.model.units import format_cores, format_duration, format_size
 from cube.scheduler.attributes import attribute, never_met, satisfies, wording
 from cube.scheduler.ports import awaited_port

@@ -8,13 +8,13 @@ from typing import assert_never
 
 import msgspec
 
-from cube.model.explain import Reason
+from cube.model.diagnostics.explain import Reason
 from cube.model.ids import NodeId, TaskId
+from cube.model.job import GroupSpec, JobType
 from cube.model.lifecycle import TaskState
 from cube.model.reasons import StopReason, stop_reason_of
-from cube.model.spec import GroupSpec, JobType
+from cube.model.storage.volumes import volumes_of
 from cube.model.task import Task
-from cube.model.volumes import volumes_of
 from cube.scheduler import cron, dependencies, rollout, singleton
 from cube.scheduler.failures import failing_nodes
 from cube.scheduler.misplaced import Misfits

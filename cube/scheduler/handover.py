@@ -14,8 +14,8 @@ import msgspec
 
 from cube.model.cluster import ClusterState
 from cube.model.ids import JobId, NodeId
+from cube.model.storage.volumes import written_by
 from cube.model.task import Task
-from cube.model.volumes import written_by
 from cube.scheduler import singleton
 from cube.scheduler.placement.preempt import HELD_UNTIL_MS
 from cube.scheduler.work import PlacementRequest

@@ -11,11 +11,11 @@ import msgspec
 
 from cube.model.cluster import ClusterState, Job, Node
 from cube.model.ids import NodeId
+from cube.model.job import GroupSpec
 from cube.model.lifecycle import NodeStatus, TaskState
 from cube.model.reasons import StopReason
-from cube.model.spec import GroupSpec
+from cube.model.storage.volumes import Volume, records_of, shared_by, shared_with
 from cube.model.task import Task
-from cube.model.volumes import Volume, records_of, shared_by, shared_with
 from cube.scheduler.work import PlacementRequest, WaitCause, Waiting, WorkDraft
 
 

@@ -14,12 +14,12 @@ import immutables
 
 from cube.model.backoff import doubling_ms
 from cube.model.cluster import ClusterState, Job, Node
-from cube.model.explain import Obstacle, Reason
+from cube.model.diagnostics.explain import Obstacle, Reason
 from cube.model.ids import JobId, NodeId, TaskId
+from cube.model.job import GroupSpec, JobType
 from cube.model.reasons import StopReason
-from cube.model.spec import GroupSpec, JobType
 from cube.model.task import Task
-from cube.model.taskids import JobTaskIds
+from cube.model.task_ids import JobTaskIds
 from cube.model.units import format_duration
 from cube.scheduler import filters
 from cube.scheduler.handover import Writers

@@ -14,8 +14,8 @@ import immutables
 
 from cube.model.cluster import ClusterState, Job, Node, in_mesh, port_key
 from cube.model.ids import JobId, TaskId
+from cube.model.job import GroupSpec, JobSpec, PortSpec
 from cube.model.lifecycle import NodeStatus
-from cube.model.spec import GroupSpec, JobSpec, PortSpec
 from cube.model.task import Task
 
 WARNINGS_MAX = 100  # of one job: who reads more mends some first

@@ -12,8 +12,8 @@ from collections.abc import Sequence
 from cube.model.cluster import ClusterState, Job
 from cube.model.deployment import DeploymentStatus
 from cube.model.ids import NodeId
+from cube.model.job import JobType
 from cube.model.lifecycle import ENDED, Desired, Health
-from cube.model.spec import JobType
 from cube.model.tally import JobTally
 from cube.model.task import Task
 from cube.scheduler import rollout

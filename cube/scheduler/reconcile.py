@@ -11,8 +11,8 @@ from collections.abc import Iterable, Mapping, Sequence
 
 from cube.model.cluster import ClusterState, Job, Node
 from cube.model.ids import NodeId
+from cube.model.job import GroupSpec, JobType
 from cube.model.reasons import StopReason
-from cube.model.spec import GroupSpec, JobType
 from cube.model.task import Task
 from cube.scheduler import cron, filters, removed_groups
 from cube.scheduler.deployments import judge

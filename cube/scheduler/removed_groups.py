@@ -10,13 +10,13 @@ from collections.abc import Container, Sequence
 
 from cube.model.cluster import ClusterState, Job, Node, port_key
 from cube.model.deployment import DeploymentStatus
-from cube.model.explain import Obstacle
+from cube.model.diagnostics.explain import Obstacle
 from cube.model.ids import TaskId
+from cube.model.job import GroupSpec, UpdateOrder
 from cube.model.lifecycle import NodeStatus
 from cube.model.reasons import StopReason
-from cube.model.spec import GroupSpec, UpdateOrder
+from cube.model.storage.volumes import shared_by, volumes_of, written_by
 from cube.model.task import Task
-from cube.model.volumes import shared_by, volumes_of, written_by
 from cube.scheduler import filters, rollout
 from cube.scheduler.ports import has_published
 from cube.scheduler.slots import reap_beyond, slots_of

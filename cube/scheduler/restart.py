@@ -13,13 +13,13 @@ import msgspec
 
 from cube.model.backoff import doubling_ms
 from cube.model.cluster import Job, Node
+from cube.model.diagnostics.refusals import PASSING, PORT_TAKEN
 from cube.model.ids import NodeId
+from cube.model.job import GroupSpec, JobType, RestartCondition
 from cube.model.lifecycle import PARTITIONED, UNHEALTHY, Desired, NodeStatus, TaskState
 from cube.model.reasons import StopReason
-from cube.model.refusals import PASSING, PORT_TAKEN
-from cube.model.spec import GroupSpec, JobType, RestartCondition
+from cube.model.storage.volumes import volumes_of
 from cube.model.task import Task
-from cube.model.volumes import volumes_of
 from cube.scheduler import filters
 
 REJECTED_DELAY_MS = 30_000  # a node that has just refused a task is not asked again at once

@@ -18,8 +18,8 @@ import msgspec
 from cube.model.cluster import Job, Node
 from cube.model.deployment import DeploymentStatus
 from cube.model.ids import NodeId, TaskId
+from cube.model.job import GroupSpec, UpdateOrder
 from cube.model.reasons import StopReason
-from cube.model.spec import GroupSpec, UpdateOrder
 from cube.model.task import Task
 from cube.scheduler.ports import has_published
 

@@ -22,8 +22,8 @@ import math
 from collections.abc import Callable
 from typing import TYPE_CHECKING, Generic, TypeVar
 
+from cube.model.job import GroupSpec, JobType, PlacementPolicy
 from cube.model.resources import Resources
-from cube.model.spec import GroupSpec, JobType, PlacementPolicy
 
 if TYPE_CHECKING:
     import numpy as np

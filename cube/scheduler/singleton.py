@@ -26,9 +26,9 @@ import msgspec
 
 from cube.model.cluster import ClusterState, Job, Node
 from cube.model.ids import NodeId
+from cube.model.job import DriverName, GroupSpec
 from cube.model.leases import silence_ms, wait_ms
 from cube.model.lifecycle import NodeStatus, TaskState
-from cube.model.spec import DriverName, GroupSpec
 from cube.model.task import Task
 from cube.model.units import format_duration
 

@@ -10,11 +10,11 @@ import msgspec
 from cube.model.cluster import ClusterState, Job
 from cube.model.commands import RunEnd, RunStep
 from cube.model.deployment import DeploymentStep
-from cube.model.explain import Reason
+from cube.model.diagnostics.explain import Reason
 from cube.model.ids import JobId, NodeId, TaskId
+from cube.model.job import GroupSpec
 from cube.model.reasons import StopReason
 from cube.model.resources import NOTHING, Resources
-from cube.model.spec import GroupSpec
 from cube.model.task import Task
 
 

@@ -16,11 +16,11 @@ import msgspec
 from cube.asyncutil.timeouts import within
 from cube.cluster.proposer import Propose
 from cube.cluster.state_feed import States
-from cube.model.certificates import ACCOUNT, ORDER, CertificateSettings, SiteCertificate
 from cube.model.commands import AdvanceCertificate, Body, ForgetCertificates, OwnSecret
 from cube.model.errors import OutcomeUnknown, Unavailable
+from cube.model.network.certificates import ACCOUNT, ORDER, CertificateSettings, SiteCertificate
 from cube.model.outcome import Rejected
-from cube.model.stored import CERT, StoredKind, StoredRef
+from cube.model.storage.stored_values import CERT, StoredKind, StoredRef
 from cube.ports.clock import Clock
 from cube.sites.core import certificates as machine
 from cube.sites.core.acme_interface import (

@@ -16,10 +16,10 @@ from cube.model.cluster import ClusterState
 from cube.model.commands import RestartTask
 from cube.model.errors import BadPacket, DriverFailed, OutcomeUnknown, Unavailable
 from cube.model.ids import NodeId, TaskId
-from cube.model.ingress import INGRESS_JOB
 from cube.model.launch import Launch
+from cube.model.network.ingress import INGRESS_JOB
 from cube.model.proxy_trust import is_trusted
-from cube.model.stored import CERT, Stored
+from cube.model.storage.stored_values import CERT, Stored
 from cube.ports.clock import Clock
 from cube.sites.core.certificates import secret_of
 from cube.sites.core.proxy_config import Certificate, SitePlanner, challenges_of, document

@@ -11,14 +11,14 @@ from typing import assert_never
 import msgspec
 
 from cube.model import commands as c
-from cube.model.apps import ChangeApp
 from cube.model.cluster import OUTCOMES_MAX, ClusterSettings, ClusterState, RememberedOutcome
 from cube.model.events import Event
 from cube.model.outcome import Done, Outcome, Rejected, RejectReason
 from cube.model.restarts import AnnounceRestart
-from cube.model.trust import RevokeTokens
+from cube.model.security.apps import ChangeApp
+from cube.model.security.trust import RevokeTokens
+from cube.model.storage.volumes import RelocateVolume
 from cube.model.units import format_size
-from cube.model.volumes import RelocateVolume
 from cube.statemachine.actors import announce, announce_leader
 from cube.statemachine.draft import Draft
 from cube.statemachine.handlers import (

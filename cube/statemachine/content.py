@@ -1,4 +1,4 @@
-"""The digest of what a state contains: see model.content. The bytes of a snapshot are no witness, since a
+"""The digest of what a state contains: see model.encoding.content. The bytes of a snapshot are no witness, since a
 release that has a field more writes it.
 """
 
@@ -7,8 +7,8 @@ from __future__ import annotations
 from collections.abc import Callable
 
 from cube.model.cluster import ClusterState
-from cube.model.content import encode_content
-from cube.model.savedstate import DigestOf
+from cube.model.encoding.content import encode_content
+from cube.model.encoding.saved_state import DigestOf
 from cube.statemachine.snapshot import dump_slices
 
 

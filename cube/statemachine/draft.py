@@ -10,16 +10,16 @@ from collections.abc import Collection
 
 import msgspec
 
-from cube.model.certificates import Challenge, SiteCertificate
 from cube.model.cluster import ClusterState, Job, Node, port_key, published_keys
 from cube.model.events import DeploymentEvent, Event, JobEvent, NodeEvent, TaskEvent
 from cube.model.ids import JobId, NodeId, TaskId
+from cube.model.images.repository import Repository
 from cube.model.lifecycle import UNINDEXED, TaskState
-from cube.model.repository import Repository
+from cube.model.network.certificates import Challenge, SiteCertificate
 from cube.model.resources import NOTHING, Resources
-from cube.model.stored import Stored
+from cube.model.storage.stored_values import Stored
+from cube.model.storage.volumes import Volume, volume_key, written_by
 from cube.model.task import Task
-from cube.model.volumes import Volume, volume_key, written_by
 from cube.statemachine import specs
 from cube.statemachine.tables import JobIds, MapDraft, NestedMapDraft, NodeIds
 

@@ -11,9 +11,6 @@ from typing import Any, TypeVar
 import immutables
 import msgspec
 
-from cube.model import codec
-from cube.model.apps import App
-from cube.model.certificates import Challenge, SiteCertificate
 from cube.model.cluster import (
     ClusterSettings,
     ClusterState,
@@ -23,19 +20,22 @@ from cube.model.cluster import (
     port_key,
     published_keys,
 )
-from cube.model.content import default_of
+from cube.model.encoding import codec
+from cube.model.encoding.content import default_of
 from cube.model.errors import BadPacket, TooOld
 from cube.model.ids import ClusterId, CommandId, JobId, NodeId, TaskId
+from cube.model.images.repository import Repository
 from cube.model.levels import LEVEL, too_old
 from cube.model.lifecycle import UNINDEXED, TaskState
-from cube.model.repository import Repository
+from cube.model.network.certificates import Challenge, SiteCertificate
 from cube.model.resources import NOTHING, Resources
-from cube.model.stored import Stored
+from cube.model.security.apps import App
+from cube.model.security.trust import NO_TRUST, TrustState
+from cube.model.storage.stored_values import Stored
+from cube.model.storage.volumes import Volume, written_by
 from cube.model.task import Task
-from cube.model.taskids import JobTaskIds, TaskIdSet
-from cube.model.trust import NO_TRUST, TrustState
+from cube.model.task_ids import JobTaskIds, TaskIdSet
 from cube.model.units import listed
-from cube.model.volumes import Volume, written_by
 from cube.statemachine.specs import growth
 
 

@@ -12,8 +12,8 @@ from __future__ import annotations
 from collections.abc import Iterable
 
 from cube.model.cluster import JobVersion
-from cube.model.content import encode_content
-from cube.model.spec import JobSpec
+from cube.model.encoding.content import encode_content
+from cube.model.job import JobSpec
 
 
 def size_of(spec: JobSpec) -> int:

@@ -10,7 +10,7 @@ import immutables
 from cube.model.ids import TaskId
 from cube.model.tally import Change, tally_after
 from cube.model.task import Task
-from cube.model.taskids import NO_JOB_TASKS, NO_TASKS, JobTaskIds, TaskIdSet
+from cube.model.task_ids import NO_JOB_TASKS, NO_TASKS, JobTaskIds, TaskIdSet
 
 K = TypeVar("K")
 IK = TypeVar("IK")

@@ -12,9 +12,9 @@ from cube.model.cluster import ClusterState
 from cube.model.commands import Body, UseJoinToken
 from cube.model.errors import OutcomeUnknown, Unavailable
 from cube.model.ids import NodeId
-from cube.model.jointokens import JoinTokenRecord
 from cube.model.outcome import Rejected, RejectReason
-from cube.model.trust import secret_matches
+from cube.model.security.join_tokens import JoinTokenRecord
+from cube.model.security.trust import secret_matches
 from cube.ports.clock import Clock
 from cube.ports.cluster import Proposed
 from cube.ports.trust import EnrolRefusal, RefusalCode

@@ -25,9 +25,9 @@ from cube.model.errors import BadPacket, OutcomeUnknown, Unavailable
 from cube.model.ids import NodeId
 from cube.model.lifecycle import NodeStatus
 from cube.model.outcome import Rejected
-from cube.model.rotation import CaRotation, ResealedValue, RotationPhase, sealed_with
-from cube.model.stored import Stored, StoredVersion
-from cube.model.trust import NodeKeys, TrustState, key_id
+from cube.model.security.rotation import CaRotation, ResealedValue, RotationPhase, sealed_with
+from cube.model.security.trust import NodeKeys, TrustState, key_id
+from cube.model.storage.stored_values import Stored, StoredVersion
 from cube.ports.clock import Clock
 from cube.ports.cluster import Proposed
 from cube.statemachine.handlers.rotation import behind, sealed_otherwise

@@ -14,9 +14,10 @@ from cube.model.cluster import ClusterState
 from cube.model.errors import BadPacket, DriverFailed, Unavailable
 from cube.model.ids import TaskId
 from cube.model.launch import Launch, LaunchValue
-from cube.model.redaction import hide_values
-from cube.model.rotation import ResealedValue
-from cube.model.stored import (
+from cube.model.security.redaction import hide_values
+from cube.model.security.rotation import ResealedValue
+from cube.model.security.trust import KEY_BYTES
+from cube.model.storage.stored_values import (
     FINGERPRINT_BYTES,
     Stored,
     StoredKind,
@@ -24,7 +25,6 @@ from cube.model.stored import (
     StoredVersion,
     refs_in_tasks,
 )
-from cube.model.trust import KEY_BYTES
 from cube.trust.joining.keyring import Keyring, OpenEnvelope, SealEnvelope, open_sealed
 
 

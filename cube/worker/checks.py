@@ -6,10 +6,10 @@ from http.client import responses
 
 import msgspec
 
-from cube.model.checks import asked
+from cube.model.diagnostics.checks import asked
 from cube.model.errors import DriverFailed
 from cube.model.ids import TaskId
-from cube.model.spec import CheckType
+from cube.model.job import CheckType
 from cube.model.task import Task
 from cube.model.units import format_duration
 from cube.ports.clock import Clock

@@ -7,14 +7,14 @@ from collections.abc import Callable
 import msgspec
 
 from cube.cluster.state_feed import States
-from cube.model.addresses import join_address
 from cube.model.cluster import in_mesh
 from cube.model.errors import DriverFailed
 from cube.model.ids import NodeId
+from cube.model.job import DriverName
 from cube.model.launch import Launch
-from cube.model.network import MeshKind, gateway, task_address
-from cube.model.servicename import NoAddress
-from cube.model.spec import DriverName
+from cube.model.network.addressing import MeshKind, gateway, task_address
+from cube.model.network.service_names import NoAddress
+from cube.model.parsing.addresses import join_address
 from cube.network.core.service_address import address_of, client_of, variables
 from cube.network.network_loop import NetworkLoop
 from cube.sites.site_loop import SiteLoop

@@ -8,8 +8,8 @@ from collections.abc import Callable
 
 from cube.images.image_gc_loop import ImageGc
 from cube.model.cluster import ClusterState
+from cube.model.diagnostics.node_gc import Cleaned, ImageVerdict, OutputVerdict, Waste
 from cube.model.errors import DriverFailed
-from cube.model.node_gc import Cleaned, ImageVerdict, OutputVerdict, Waste
 from cube.worker.output_gc import OutputGc
 
 CLEAN_S = 10.0  # one answer: much less than a client, or another node, waits for one

@@ -5,10 +5,10 @@ from __future__ import annotations
 import contextlib
 from collections.abc import Mapping
 
+from cube.model.diagnostics.refusals import PORT_TAKEN
 from cube.model.errors import DriverFailed
+from cube.model.job import DriverName
 from cube.model.launch import Launch, LaunchPort
-from cube.model.refusals import PORT_TAKEN
-from cube.model.spec import DriverName
 from cube.ports.driver import Driver
 from cube.ports.host_ports import HostPorts, PortPublisher
 

@@ -16,8 +16,8 @@ from cube.model.commands import ReportTasks
 from cube.model.derived import are_same
 from cube.model.errors import DriverFailed, OutcomeUnknown, Unavailable
 from cube.model.ids import NodeId
+from cube.model.job import JobType
 from cube.model.launch import Observation
-from cube.model.spec import JobType
 from cube.model.task import Task
 from cube.ports.clock import Clock
 from cube.ports.driver import Driver

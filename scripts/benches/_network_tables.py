@@ -21,7 +21,7 @@ if __name__ == "__main__":
 
 from cube.host.file_disk import FileDisk
 from cube.model import commands as c
-from cube.model.network import NetworkSettings, Transport
+from cube.model.network.addressing import NetworkSettings, Transport
 from cube.network.adapters.linux.network import LinuxNetwork
 from cube.network.adapters.name_server import AsyncNameServer
 from cube.network.network_loop import NetworkLoop

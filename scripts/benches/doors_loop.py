@@ -19,8 +19,8 @@ from cube.manager.dry_run import Foreseeable, dry_run
 from cube.manager.suggestions import why
 from cube.model import commands as c
 from cube.model.cluster import ClusterState
-from cube.model.dryrun import DryRun
-from cube.model.explain import Explanation
+from cube.model.diagnostics.dry_run import DryRun
+from cube.model.diagnostics.explain import Explanation
 from cube.model.resources import Resources
 from tests.builders import GIB, World, facts, group, job
 from tests.fakes.cluster import FakeCluster

@@ -20,9 +20,9 @@ from cube.manager.suggestions import why
 from cube.model import commands as c
 from cube.model.cluster import ClusterState
 from cube.model.ids import JobId
+from cube.model.job import JobSpec, Placement
 from cube.model.lifecycle import NodeStatus
 from cube.model.resources import Resources
-from cube.model.spec import JobSpec, Placement
 from tests.builders import GIB, facts, group, job
 from tests.fakes.scheduler_cluster import Cluster
 

@@ -22,8 +22,8 @@ from typing import Any
 
 import psutil
 
-from cube.model.manifests import OCI_IMAGE
-from cube.model.repository import digest_of
+from cube.model.images.manifests import OCI_IMAGE
+from cube.model.images.repository import digest_of
 from tests.e2e.harness import TestCluster, wait_for
 from tests.faults.cluster import FaultCluster
 from tests.faults.networks import Hosts, inside

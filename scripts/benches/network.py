@@ -23,7 +23,7 @@ from typing import Any
 import docker
 import psutil
 
-from cube.model.network import Transport, service_address
+from cube.model.network.addressing import Transport, service_address
 from cube.network.core.values import Endpoint
 from tests.e2e.harness import ROOT
 from tests.faults.networked import networked

@@ -55,10 +55,10 @@ from cube.model import commands as c
 from cube.model.cluster import ClusterState
 from cube.model.deployment import DeploymentStatus
 from cube.model.ids import ClusterId, JobId, NodeId
+from cube.model.job import Affinity, Constraint, JobSpec, Operator, Placement
 from cube.model.levels import LEVEL
 from cube.model.lifecycle import GossipStatus, TaskState
 from cube.model.resources import Resources
-from cube.model.spec import Affinity, Constraint, JobSpec, Operator, Placement
 from cube.ports.log import RaftRole
 from cube.scheduler.liveness import Liveness, Verdict
 from cube.scheduler.plan import Scheduler

@@ -23,9 +23,9 @@ import msgspec
 from cube.model import commands as c
 from cube.model.cluster import ClusterState, Job, JobVersion, Node
 from cube.model.ids import CommandId, JobId, NodeId
+from cube.model.job import Affinity, Constraint, GroupSpec, JobSpec, JobType, Operator, Placement
 from cube.model.lifecycle import NodeStatus
 from cube.model.resources import NOTHING, Resources
-from cube.model.spec import Affinity, Constraint, GroupSpec, JobSpec, JobType, Operator, Placement
 from cube.scheduler import score
 from cube.scheduler.attributes import satisfies
 from cube.scheduler.plan import Scheduler

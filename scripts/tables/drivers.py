@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from cube.model.allowed import (
+from cube.model.security.privileges import (
     ACCOUNTS_DEFAULT,
     ALLOW_WORDS,
     CAPABILITIES,

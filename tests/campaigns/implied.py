@@ -7,7 +7,7 @@ import re
 from collections.abc import Iterable, Iterator, Mapping
 from typing import NamedTuple
 
-from cube.model.spec import GroupSpec, JobSpec, MountType, Protocol
+from cube.model.job import GroupSpec, JobSpec, MountType, Protocol
 
 # What images listen on of which files need not say it, by a part of the image's name; the first that fits.
 KNOWN_PORTS = {

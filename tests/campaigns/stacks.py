@@ -23,8 +23,8 @@ import msgspec
 from cube.cli.exits import CommandError
 from cube.cli.files.compose import read_compose
 from cube.compose.yamltext import yaml_tree
-from cube.model.allowed import ALLOW_WORDS, asks
-from cube.model.spec import JobSpec, Protocol
+from cube.model.job import JobSpec, Protocol
+from cube.model.security.privileges import ALLOW_WORDS, asks
 from tests.campaigns.implied import Connection, connections, listening
 from tests.campaigns.standins import StandIns
 from tests.faults.cluster import FaultCluster

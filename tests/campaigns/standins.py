@@ -13,7 +13,7 @@ from pathlib import Path
 import docker
 import docker.errors
 
-from cube.model.spec import GroupSpec
+from cube.model.job import GroupSpec
 
 BASE = "busybox:latest"
 SCRIPT = Path(__file__).with_name("stand-in.sh")

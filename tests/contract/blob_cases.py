@@ -9,7 +9,7 @@ from collections.abc import AsyncIterator
 import pytest
 
 from cube.model.errors import Unavailable
-from cube.model.repository import Blob
+from cube.model.images.repository import Blob
 from cube.ports.blobs import PIECE_BYTES, ClusterBlobs
 
 SIZES = [0, 1, PIECE_BYTES - 1, PIECE_BYTES, 3 * PIECE_BYTES + 17]

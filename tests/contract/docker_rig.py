@@ -19,8 +19,8 @@ from cube.drivers.docker.driver import DockerDriver, DockerSettings
 from cube.drivers.docker.engine import transport
 from cube.host.system_clock import SystemClock
 from cube.model.ids import ClusterId, NodeId, TaskId
+from cube.model.job import DockerOptions
 from cube.model.launch import Launch, Observation
-from cube.model.spec import DockerOptions
 from cube.ports.driver import Driver
 from tests.contract.driver_cases import until
 from tests.contract.private_engine import add_image, private_engine

@@ -11,7 +11,7 @@ import msgspec
 from cube.drivers.task_files import ROOTS, TaskFiles
 from cube.model.ids import NodeId, TaskId
 from cube.model.launch import Launch, LaunchFile, LaunchValue
-from cube.model.stored import StoredKind, StoredRef
+from cube.model.storage.stored_values import StoredKind, StoredRef
 from tests.contract.driver_cases import Rig, ended, new_task_id, read, text, wait_for_output
 
 CANARY = b"canary-in-a-file\n\x00\xff"

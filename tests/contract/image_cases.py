@@ -9,9 +9,9 @@ import pytest
 
 from cube.model.errors import DriverFailed
 from cube.model.ids import TaskId
-from cube.model.images import ImagePulled, ImageSeen, canonical
+from cube.model.images.references import ImagePulled, ImageSeen, canonical
+from cube.model.job import DockerOptions
 from cube.model.launch import Launch
-from cube.model.spec import DockerOptions
 from cube.ports.driver import Driver
 from cube.ports.images import ImageStore
 from tests.contract.driver_cases import new_task_id

@@ -13,9 +13,9 @@ import pytest
 
 from cube.agent.agent import Agent
 from cube.config import build
-from cube.model.addresses import join_address
 from cube.model.errors import Unavailable
 from cube.model.ids import NodeId
+from cube.model.parsing.addresses import join_address
 from cube.trust.joining.record import RECORD, NodeRecord
 from tests.ports import free_ports
 

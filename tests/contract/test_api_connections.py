@@ -22,8 +22,8 @@ from cube.config.settings import BindSection
 from cube.host import accepting, descriptors
 from cube.host.accepting import Acceptor
 from cube.model import commands as c
-from cube.model.log_throttle import LogThrottle
-from cube.model.trust import TokenRole, secret_hash
+from cube.model.diagnostics.log_throttle import LogThrottle
+from cube.model.security.trust import TokenRole, secret_hash
 from tests.builders import World
 from tests.descriptors import no_descriptors
 from tests.fakes.clock import FakeClock

@@ -13,8 +13,8 @@ import pytest
 from cube.api.handlers.raft_snapshot import encoded
 from cube.cluster.adapters import backup_files
 from cube.cluster.adapters.backup_files import BackupFiles
+from cube.model.encoding.saved_state import SavedHeader, encode_head, signed
 from cube.model.errors import Unavailable
-from cube.model.savedstate import SavedHeader, encode_head, signed
 from tests.builders import START_MS, World, job_spec
 
 Encoded = tuple[SavedHeader, list[bytes]]

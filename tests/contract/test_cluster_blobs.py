@@ -13,11 +13,11 @@ from cube.images.blob_keeper import UPLOAD_SILENCE_MS, UPLOAD_SILENCE_SHORT_MS
 from cube.images.blob_upkeep import FETCHING_MS
 from cube.images.core.blob_placement import CACHED_MS, CACHED_SHORT_MS, UNNEEDED_MS
 from cube.model import commands as c
+from cube.model.diagnostics.node_gc import DiskRoom
 from cube.model.errors import Unavailable
 from cube.model.ids import NodeId
+from cube.model.images.repository import Blob, PushedImage
 from cube.model.lifecycle import NodeStatus
-from cube.model.node_gc import DiskRoom
-from cube.model.repository import Blob, PushedImage
 from cube.ports.blob_parts import Sending
 from cube.ports.blobs import PIECE_BYTES, ClusterBlobs, FoundBlob, Secured
 from tests.builders import TERM

@@ -13,8 +13,8 @@ from typing import Any
 import pytest
 from aiohttp import ClientResponse
 
-from cube.model.manifests import OCI_INDEX
-from cube.model.repository import digest_of
+from cube.model.images.manifests import OCI_INDEX
+from cube.model.images.repository import digest_of
 from tests.fakes.blobs import FakeBlobs
 from tests.fakes.served import served
 from tests.pushing import Client, Image, image, index, push, push_blob, put_manifest

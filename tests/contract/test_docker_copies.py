@@ -12,9 +12,9 @@ from pathlib import Path
 import msgspec
 import pytest
 
+from cube.model.job import MountSpec, MountType
 from cube.model.launch import Launch, LaunchFile, LaunchValue
-from cube.model.spec import MountSpec, MountType
-from cube.model.stored import StoredKind, StoredRef
+from cube.model.storage.stored_values import StoredKind, StoredRef
 from tests.contract.docker_rig import IMAGE, DockerRig, run, shell
 from tests.contract.driver_cases import ended, new_task_id, read, text
 

@@ -20,9 +20,9 @@ from cube.drivers.docker.engine import engine as engine_module
 from cube.drivers.docker.engine.engine import Engine
 from cube.model.errors import DriverFailed
 from cube.model.ids import TaskId
+from cube.model.job import DockerOptions, Protocol
 from cube.model.launch import END_OF_PAST, Launch, LaunchPort, Observation, RunState
 from cube.model.sessions import ExecOrder
-from cube.model.spec import DockerOptions, Protocol
 from tests.contract.docker_rig import (
     IMAGE,
     OBEYS,

@@ -14,9 +14,9 @@ import pytest
 from cube.cli.files.archives import pack, unpack
 from cube.model.errors import DriverFailed
 from cube.model.ids import TaskId
+from cube.model.job import MountSpec, MountType
 from cube.model.launch import Launch
 from cube.model.sessions import IS_NO_DIRECTORY, ExecOrder, FileOrder, FileOwner
-from cube.model.spec import MountSpec, MountType
 from tests.contract.docker_rig import OBEYS, WAITS, DockerRig, run, shell, with_options
 from tests.contract.driver_cases import new_task_id
 

@@ -10,9 +10,9 @@ import docker.errors
 import msgspec
 import pytest
 
+from cube.model.job import DockerOptions
 from cube.model.launch import Launch, Observation, RunState
 from cube.model.lifecycle import Health
-from cube.model.spec import DockerOptions
 from tests.contract.docker_rig import IMAGE, DockerRig, run, shell
 from tests.contract.driver_cases import new_task_id, read, text, until
 

@@ -16,8 +16,8 @@ import pytest
 
 from cube.images.core.image_gc import ImageMemory
 from cube.model.errors import DriverFailed
+from cube.model.job import DockerOptions
 from cube.model.launch import Launch
-from cube.model.spec import DockerOptions
 from cube.ports.images import ImageStore
 from tests.contract.docker_rig import IMAGE, DockerRig, shell
 from tests.contract.driver_cases import ended, new_task_id, read, text

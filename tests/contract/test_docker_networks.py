@@ -12,8 +12,8 @@ import pytest
 
 from cube.drivers.docker import networks
 from cube.drivers.docker.labels import network_names
+from cube.model.job import Protocol
 from cube.model.launch import Launch, LaunchNetwork, LaunchPort, RunState
-from cube.model.spec import Protocol
 from tests.contract.docker_rig import DockerRig, run
 from tests.contract.driver_cases import new_task_id, until
 from tests.ports import free_port

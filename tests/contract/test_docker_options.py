@@ -13,9 +13,9 @@ import pytest
 
 from cube.drivers.docker.driver import DockerSettings
 from cube.drivers.docker.parent_cgroup import ParentGroup
-from cube.model.allowed import ALLOW_WORDS, CAPABILITIES
 from cube.model.errors import DriverFailed
-from cube.model.spec import DockerOptions, MountSpec, MountType, Ulimit
+from cube.model.job import DockerOptions, MountSpec, MountType, Ulimit
+from cube.model.security.privileges import ALLOW_WORDS, CAPABILITIES
 from tests.contract.docker_rig import (
     DockerRig,
     run,

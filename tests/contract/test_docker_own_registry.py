@@ -18,9 +18,9 @@ from cube.drivers.docker.driver import DockerDriver
 from cube.drivers.docker.engine.settings import OwnRegistry
 from cube.host.system_clock import SystemClock
 from cube.model.errors import DriverFailed
-from cube.model.images import ImagePulled
+from cube.model.images.references import ImagePulled
+from cube.model.job import DockerOptions
 from cube.model.launch import Launch
-from cube.model.spec import DockerOptions
 from cube.ports.images import ImageStore
 from tests.contract.docker_rig import IMAGE, DockerRig, shell
 from tests.contract.driver_cases import ended, new_task_id, read, text

@@ -6,7 +6,7 @@ import msgspec
 import pytest
 
 from cube.drivers.docker.driver import DockerSettings
-from cube.model.spec import DockerOptions, MountSpec, MountType
+from cube.model.job import DockerOptions, MountSpec, MountType
 from tests.contract.docker_rig import DockerRig, run, shell
 from tests.contract.driver_cases import ended, new_task_id, read, text
 

@@ -6,8 +6,8 @@ import msgspec
 import pytest
 
 from cube.model.errors import DriverFailed
+from cube.model.job import DockerOptions, Protocol, Ulimit
 from cube.model.launch import LaunchPort
-from cube.model.spec import DockerOptions, Protocol, Ulimit
 from cube.ports.host_ports import PortPublisher
 from tests.contract.docker_rig import IMAGE, DockerRig, run
 from tests.contract.driver_cases import new_task_id

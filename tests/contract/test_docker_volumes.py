@@ -11,8 +11,8 @@ import pytest
 from cube.drivers.docker.driver import DockerDriver, DockerSettings
 from cube.drivers.docker.labels import LABEL_CLUSTER
 from cube.model.errors import DriverFailed
+from cube.model.job import MountSpec, MountType
 from cube.model.launch import Launch
-from cube.model.spec import MountSpec, MountType
 from cube.ports.volumes import VolumeStore
 from tests.contract.docker_rig import DockerRig, run, shell
 from tests.contract.driver_cases import new_task_id

@@ -11,7 +11,7 @@ import pytest
 
 from cube.model.errors import DriverFailed
 from cube.model.ids import ClusterId, NodeId, TaskId
-from cube.model.images import canonical
+from cube.model.images.references import canonical
 from cube.model.launch import Launch, Observation, RunState
 from cube.ports.driver import Driver
 from tests.contract.driver_cases import DriverContract, Rig, new_task_id

@@ -10,7 +10,7 @@ from cube.host import machine as host
 from cube.host import shutdown
 from cube.host.shutdown import is_host_ending
 from cube.model import commands as c
-from cube.model.spec import Constraint, Operator, Placement
+from cube.model.job import Constraint, Operator, Placement
 from cube.scheduler.attributes import attribute
 from cube.scheduler.plan import Scheduler
 from tests.builders import Machine, facts, group, job

@@ -13,7 +13,7 @@ from aiohttp import web
 
 from cube.model.errors import BadPacket, Unavailable
 from cube.model.ids import ClusterId, NodeId
-from cube.model.trust import JoinToken, NodeKeys
+from cube.model.security.trust import JoinToken, NodeKeys
 from cube.ports.trust import EnrolGrant, EnrolRefusal, EnrolRequest, RefusalCode
 from cube.trust.adapters.authority import X509Certificates, make_request
 from cube.trust.adapters.http_join import ANSWER_BYTES_MAX, CA_PATH, ENROL_PATH, HttpJoin

@@ -13,9 +13,9 @@ from aiohttp import web
 
 from cube.cluster.adapters import http_peers
 from cube.cluster.adapters.http_peers import ANSWER_BYTES_MAX, HttpPeers
-from cube.model.addresses import join_address
 from cube.model.errors import OutcomeUnknown, Unavailable
 from cube.model.ids import NodeId
+from cube.model.parsing.addresses import join_address
 from cube.ports.cluster import BootstrapView, JoinGrant, JoinRequest, LogRequest
 from cube.ports.log import FEED_BYTES_MAX, LogPosition
 from cube.ports.remote import Redirected

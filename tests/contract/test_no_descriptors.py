@@ -16,8 +16,8 @@ from cube.drivers.process.settings import ProcessSettings
 from cube.host import descriptors, machine
 from cube.model.errors import DriverFailed, Unavailable
 from cube.model.ids import NodeId
+from cube.model.job import Protocol
 from cube.model.launch import RunState
-from cube.model.spec import Protocol
 from cube.worker.adapters.host_ports import port_free
 from cube.worker.adapters.prober import SocketProber
 from tests.contract.driver_cases import ended, new_task_id, until

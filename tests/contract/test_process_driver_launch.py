@@ -15,9 +15,9 @@ import pytest
 
 from cube.drivers.process.settings import ProcessSettings
 from cube.model.errors import DriverFailed
+from cube.model.job import MountSpec, MountType, Ulimit
 from cube.model.launch import Launch, RunState
 from cube.model.sessions import ExecOrder
-from cube.model.spec import MountSpec, MountType, Ulimit
 from tests.contract.driver_cases import (
     NEVER_MS,
     ended,

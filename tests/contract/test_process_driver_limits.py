@@ -20,8 +20,8 @@ from cube.drivers.process.settings import ProcessSettings
 from cube.drivers.process.spawning import PACKAGE_ROOT
 from cube.drivers.process.supervisor import BOOTSTRAP
 from cube.model.errors import DriverFailed
+from cube.model.job import Ulimit
 from cube.model.launch import RunState
-from cube.model.spec import Ulimit
 from tests.contract.driver_cases import (
     NEVER_MS,
     ended,

@@ -20,8 +20,8 @@ from cube.agent.registry import RegistryPort
 from cube.config import Config
 from cube.config.settings import ImagesSection
 from cube.model import commands as c
-from cube.model.manifests import OCI_INDEX
-from cube.model.trust import TokenRole
+from cube.model.images.manifests import OCI_INDEX
+from cube.model.security.trust import TokenRole
 from tests.fakes.blobs import FakeBlobs
 from tests.fakes.served import Served, served
 from tests.ports import free_port

@@ -19,7 +19,7 @@ from aiohttp import web
 
 from cube.host.file_disk import FileDisk
 from cube.model.errors import Unavailable
-from cube.model.ingress import DIRECTORY
+from cube.model.network.ingress import DIRECTORY
 from cube.sites.adapters.caddy import CaddyProxy
 from cube.sites.adapters.site_certificates import X509SiteCertificates
 from cube.sites.core.proxy_config import Site, document

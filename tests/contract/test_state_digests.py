@@ -6,7 +6,7 @@ from pathlib import Path
 
 from cube.cluster.state_feed import AppliedEntry, StateFeed
 from cube.model import commands as c
-from cube.model.codec import encode_command
+from cube.model.encoding.codec import encode_command
 from cube.model.ids import ClusterId, CommandId, NodeId
 from cube.raft import PySyncObjLog, RaftSettings
 from cube.statemachine.snapshot import digest

@@ -10,7 +10,7 @@ import msgspec
 
 from cube.agent.agent import Agent
 from cube.model import commands as c
-from cube.model.savedstate import read_whole
+from cube.model.encoding.saved_state import read_whole
 from cube.raft.storage.snapshots import read_snapshot
 from cube.statemachine import snapshot
 from cube.statemachine.divergence import KEPT_FILE

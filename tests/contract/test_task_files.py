@@ -15,7 +15,7 @@ from cube.drivers.task_files import TaskFiles
 from cube.model.errors import DriverFailed
 from cube.model.ids import ClusterId, NodeId, TaskId
 from cube.model.launch import Launch, LaunchFile, LaunchValue
-from cube.model.stored import StoredKind, StoredRef
+from cube.model.storage.stored_values import StoredKind, StoredRef
 from tests.descriptors import no_descriptors
 
 NODE = NodeId("node-1")

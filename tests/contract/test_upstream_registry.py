@@ -12,7 +12,7 @@ from aiohttp import web
 
 from cube.images.adapters.upstream_registry import UpstreamRegistries
 from cube.model.errors import Unavailable
-from cube.model.manifests import MANIFEST_BYTES_MAX
+from cube.model.images.manifests import MANIFEST_BYTES_MAX
 from tests.distribution import distribution
 from tests.e2e.registry import registry
 

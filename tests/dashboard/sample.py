@@ -9,8 +9,8 @@ from cube.jobfile.read import parse_tree
 from cube.manager.dry_run import Foreseeable
 from cube.model import commands as c
 from cube.model.cluster import ClusterState
-from cube.model.dryrun import DryRun
-from cube.model.explain import Explanation
+from cube.model.diagnostics.dry_run import DryRun
+from cube.model.diagnostics.explain import Explanation
 from cube.model.launch import DriverInfo
 from cube.model.lifecycle import Desired, Health, NodeStatus, TaskState
 from cube.model.resources import Resources

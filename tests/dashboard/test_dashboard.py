@@ -16,7 +16,7 @@ from cube.model import commands as c
 from cube.model.errors import Unavailable
 from cube.model.launch import LogChunk
 from cube.model.lifecycle import Health, TaskState
-from cube.model.trust import ApiToken, TokenRole, format_api_token, secret_hash
+from cube.model.security.trust import ApiToken, TokenRole, format_api_token, secret_hash
 from tests.builders import START_MS
 from tests.dashboard import sample
 from tests.dashboard.browser import Eyes, eyes

@@ -15,8 +15,8 @@ from cube.model import commands as c
 from cube.model.ids import ClusterId
 from cube.model.launch import LogChunk
 from cube.model.lifecycle import Health, TaskState
+from cube.model.security.trust import ApiToken, TokenRole, format_api_token, secret_hash
 from cube.model.task import Task
-from cube.model.trust import ApiToken, TokenRole, format_api_token, secret_hash
 from tests.builders import START_MS
 from tests.dashboard import sample
 from tests.dashboard.browser import Eyes, eyes

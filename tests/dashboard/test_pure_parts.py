@@ -9,9 +9,9 @@ import msgspec
 import pytest
 from playwright.async_api import Page
 
-from cube.model import codec
 from cube.model import commands as c
 from cube.model.cluster import ClusterState
+from cube.model.encoding import codec
 from cube.statemachine.apply import apply
 from tests.builders import World
 from tests.dashboard.browser import eyes

@@ -21,7 +21,7 @@ from cube.agent.recovery import replayed
 from cube.host.file_disk import FileDisk
 from cube.model.errors import BadPacket
 from cube.model.ids import ClusterId, NodeId
-from cube.model.trust import CertificateIdentity, NodeKeys, NodeRole
+from cube.model.security.trust import CertificateIdentity, NodeKeys, NodeRole
 from cube.raft.offline import read_contents
 from cube.raft.transport.links import HELLO_DEADLINE_S
 from cube.trust.adapters.authority import issue, make_key, make_request

@@ -16,7 +16,7 @@ import msgspec
 import pytest
 
 from cube.model.ids import NodeId
-from cube.model.trust import parse_join_token
+from cube.model.security.trust import parse_join_token
 from cube.ports.trust import EnrolRequest
 from cube.trust.adapters.authority import X509Certificates
 from cube.trust.joining.record import NodeRecord

@@ -16,9 +16,9 @@ from cube.images.blob_members import BlobMembers
 from cube.images.blob_upkeep import BlobUpkeep
 from cube.images.core.blob_placement import RoomGauge
 from cube.model import commands as c
+from cube.model.diagnostics.node_gc import DiskRoom
+from cube.model.images.repository import Blob, PushedImage
 from cube.model.lifecycle import NodeStatus
-from cube.model.node_gc import DiskRoom
-from cube.model.repository import Blob, PushedImage
 from tests.builders import TERM, World, node_facts
 from tests.contract.blob_cases import digest_of, pieces, read
 from tests.fakes.clock import FakeClock

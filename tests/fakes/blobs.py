@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import AsyncIterator, Sequence
 
 from cube.model.errors import Unavailable
-from cube.model.repository import Blob, digest_of
+from cube.model.images.repository import Blob, digest_of
 from cube.ports.blobs import PIECE_BYTES, FoundBlob, Secured
 
 ONE_NODE = Secured(1, "the cluster has one node")

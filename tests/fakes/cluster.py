@@ -12,15 +12,15 @@ from collections.abc import AsyncIterator, Sequence
 
 from cube.manager.dry_run import Foreseeable, dry_run
 from cube.model import commands as c
-from cube.model.audit import AuditNote
 from cube.model.cluster import ClusterState
-from cube.model.dryrun import DryRun
+from cube.model.diagnostics.dry_run import DryRun
+from cube.model.diagnostics.explain import Explanation
+from cube.model.diagnostics.node_gc import Cleaned, Waste
 from cube.model.errors import CubeError, DriverFailed, Unavailable
-from cube.model.explain import Explanation
 from cube.model.ids import CommandId, NodeId
 from cube.model.launch import END_OF_PAST, LogChunk, TaskStats
 from cube.model.lifecycle import NodeStatus
-from cube.model.node_gc import Cleaned, Waste
+from cube.model.security.audit import AuditNote
 from cube.model.sessions import ExecCaller, ExecOrder
 from cube.model.task import Task
 from cube.ports.cluster import (

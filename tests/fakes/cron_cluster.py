@@ -5,8 +5,8 @@ from __future__ import annotations
 from typing import Any
 
 from cube.model.cluster import Job
-from cube.model.cronrun import Run
-from cube.model.spec import CronSpec, JobSpec, JobType, Overlap
+from cube.model.cron_runs import Run
+from cube.model.job import CronSpec, JobSpec, JobType, Overlap
 from tests.builders import START_MS, job
 from tests.fakes.scheduler_cluster import Cluster, one
 

@@ -30,7 +30,7 @@ import msgspec
 from cube.drivers.last_lines import last_lines
 from cube.model.errors import DriverFailed
 from cube.model.ids import ClusterId, NodeId, TaskId
-from cube.model.images import ImagePulled, ImageSeen, pinned
+from cube.model.images.references import ImagePulled, ImageSeen, pinned
 from cube.model.launch import (
     END_OF_PAST,
     DriverInfo,

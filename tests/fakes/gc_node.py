@@ -6,9 +6,9 @@ from typing import Any
 
 from cube.images.core.image_gc import ImageSettings
 from cube.images.image_gc_loop import ImageGc
+from cube.model.diagnostics.node_gc import DiskRoom
 from cube.model.ids import ClusterId, TaskId
 from cube.model.launch import Launch
-from cube.model.node_gc import DiskRoom
 from cube.ports.clock import Clock
 from cube.worker.node_gc import GarbageCollector
 from cube.worker.output_gc import OutputGc

@@ -7,7 +7,7 @@ from dataclasses import dataclass, field
 
 from cube.model.errors import DriverFailed
 from cube.model.ids import NodeId, TaskId
-from cube.model.images import ImagePulled, ImageSeen, canonical, pinned, repository
+from cube.model.images.references import ImagePulled, ImageSeen, canonical, pinned, repository
 
 SIZE_BYTES = 1 << 20  # of each
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable
 
 from cube.model.cluster import ClusterState
-from cube.model.trust import NodeKeys
+from cube.model.security.trust import NodeKeys
 from cube.trust.adapters.envelope import open_envelope, seal_envelope
 from cube.trust.joining.keyring import Keyring
 from cube.trust.stored_values import StoredValues

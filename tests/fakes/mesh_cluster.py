@@ -7,9 +7,9 @@ from typing import Any
 from cube.model import commands as c
 from cube.model.cluster import NodeFacts
 from cube.model.ids import NodeId
-from cube.model.network import RANGES, Mesh, MeshKind, NetworkSettings
+from cube.model.job import DriverName, GroupSpec, PortSpec
+from cube.model.network.addressing import RANGES, Mesh, MeshKind, NetworkSettings
 from cube.model.resources import Resources
-from cube.model.spec import DriverName, GroupSpec, PortSpec
 from cube.model.task import Task
 from cube.network.core.plan import plan
 from cube.network.core.values import NodeNetwork, Service

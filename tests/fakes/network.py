@@ -11,8 +11,8 @@ from cube.model import commands as c
 from cube.model.cluster import NodeFacts
 from cube.model.errors import Unavailable
 from cube.model.ids import NodeId
-from cube.model.network import Mesh, MeshKind, NetworkSettings
-from cube.model.spec import Protocol
+from cube.model.job import Protocol
+from cube.model.network.addressing import Mesh, MeshKind, NetworkSettings
 from cube.network.core.values import Endpoint, NodeNetwork
 from cube.network.network_loop import NetworkLoop
 from tests.builders import Machine, facts, job

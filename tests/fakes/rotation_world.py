@@ -13,9 +13,9 @@ from cube.model.cluster import ClusterState
 from cube.model.errors import BadPacket, Unavailable
 from cube.model.ids import ClusterId, CommandId, NodeId
 from cube.model.outcome import Outcome, Rejected
-from cube.model.rotation import NodeKeyFacts, ca_id
-from cube.model.stored import StoredKind
-from cube.model.trust import NodeKeys, key_id
+from cube.model.security.rotation import NodeKeyFacts, ca_id
+from cube.model.security.trust import NodeKeys, key_id
+from cube.model.storage.stored_values import StoredKind
 from cube.statemachine.apply import apply
 from cube.statemachine.handlers.rotation import objection
 from cube.trust.adapters.authority import X509Certificates

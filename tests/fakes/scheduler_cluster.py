@@ -8,12 +8,12 @@ from cube.model import commands as c
 from cube.model.cluster import ClusterState, NodeFacts
 from cube.model.deployment import Deployment
 from cube.model.ids import NodeId
-from cube.model.lifecycle import Desired, Health, NodeStatus, TaskState
-from cube.model.outcome import PlanApplied
-from cube.model.spec import (
+from cube.model.job import (
     GroupSpec,
     JobSpec,
 )
+from cube.model.lifecycle import Desired, Health, NodeStatus, TaskState
+from cube.model.outcome import PlanApplied
 from cube.model.task import Task
 from cube.scheduler.plan import Scheduler
 from cube.scheduler.plan_draft import Plan

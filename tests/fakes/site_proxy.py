@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 
 from cube.model.errors import Unavailable
-from cube.model.spec import MountSpec, MountType
+from cube.model.job import MountSpec, MountType
 
 
 class FakeSiteProxy:

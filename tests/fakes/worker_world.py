@@ -12,8 +12,8 @@ import msgspec
 from cube.model import commands as c
 from cube.model.errors import OutcomeUnknown, Unavailable
 from cube.model.ids import ClusterId, NodeId, TaskId
+from cube.model.job import CheckSpec, CheckType, DriverName, JobType, PortSpec
 from cube.model.lifecycle import TaskState
-from cube.model.spec import CheckSpec, CheckType, DriverName, JobType, PortSpec
 from cube.model.task import Task
 from cube.ports.driver import Driver
 from cube.ports.prober import Probed

@@ -18,7 +18,7 @@ from pathlib import Path
 import docker
 import pytest
 
-from cube.model.ingress import INGRESS_JOB
+from cube.model.network.ingress import INGRESS_JOB
 from tests.faults.cluster import Agent
 from tests.faults.networked import Networked, networked
 from tests.site_certificates import signed

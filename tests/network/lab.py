@@ -23,8 +23,15 @@ from typing import Any
 import msgspec
 
 from cube.model.ids import JobId, NodeId, TaskId
-from cube.model.network import Mesh, Transport, gateway, node_network, service_address, task_address
-from cube.model.spec import Protocol
+from cube.model.job import Protocol
+from cube.model.network.addressing import (
+    Mesh,
+    Transport,
+    gateway,
+    node_network,
+    service_address,
+    task_address,
+)
 from cube.network.adapters.linux.identity import install_filter
 from cube.network.adapters.linux.names import Names
 from cube.network.core.values import (

@@ -10,8 +10,8 @@ from collections.abc import Iterator
 import msgspec
 import pytest
 
-from cube.model.network import Transport, gateway, service_address, task_address
-from cube.model.spec import Protocol
+from cube.model.job import Protocol
+from cube.model.network.addressing import Transport, gateway, service_address, task_address
 from cube.network.adapters.linux.links import INBOUND_PORT, NOWHERE
 from cube.network.adapters.linux.names import ACCEPTED, mac
 from cube.network.core.values import Endpoint, HostPort

@@ -7,8 +7,8 @@ import subprocess
 
 import pytest
 
-from cube.model.network import gateway, node_network, service_address, task_address
-from cube.model.spec import Protocol
+from cube.model.job import Protocol
+from cube.model.network.addressing import gateway, node_network, service_address, task_address
 from cube.network.adapters.linux.links import INBOUND_PORT
 from cube.network.adapters.linux.names import mac
 from cube.network.core.values import Endpoint, HostPort, PortEndpoints

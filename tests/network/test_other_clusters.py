@@ -8,8 +8,14 @@ from pathlib import Path
 
 import pytest
 
-from cube.model.network import MeshKind, Transport, gateway, service_address, task_address
-from cube.model.spec import Protocol
+from cube.model.job import Protocol
+from cube.model.network.addressing import (
+    MeshKind,
+    Transport,
+    gateway,
+    service_address,
+    task_address,
+)
 from cube.network.core.values import Endpoint
 from tests.network.conftest import why_not
 from tests.network.lab import MTU, PORT, RANGE, SILENCE_S, Lab, repeats, until

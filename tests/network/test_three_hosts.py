@@ -6,7 +6,7 @@ from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
-from cube.model.network import gateway, service_address, task_address
+from cube.model.network.addressing import gateway, service_address, task_address
 from cube.network.core.host_interface import Network
 from cube.network.core.values import Endpoint
 from tests.fakes.network import FakeNetwork

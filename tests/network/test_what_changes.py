@@ -12,8 +12,8 @@ from functools import partial
 
 import pytest
 
-from cube.model.network import service_address, task_address
-from cube.model.spec import Protocol
+from cube.model.job import Protocol
+from cube.model.network.addressing import service_address, task_address
 from cube.network.core.values import Endpoint
 from tests.network.lab import PORT, RANGE, SILENCE_S, Lab, until
 

@@ -7,21 +7,12 @@ from functools import cache
 from hypothesis import strategies as st
 
 from cube.model import commands as c
-from cube.model.apps import AppAction, ChangeApp
-from cube.model.certificates import CertificateSettings, CertificateStage, SiteCertificate
 from cube.model.cluster import ClusterState, NodeFacts
-from cube.model.cronrun import RunStatus, run_id
+from cube.model.cron_runs import RunStatus, run_id
 from cube.model.deployment import DeploymentAction
 from cube.model.ids import ClusterId, CommandId, JobId, NodeId, TaskId
-from cube.model.jointokens import join_token_id
-from cube.model.levels import LEVEL
-from cube.model.lifecycle import Health, NodeStatus, TaskState
-from cube.model.network import Mesh, MeshKind, NetworkSettings
-from cube.model.repository import Blob, PushedImage
-from cube.model.resources import Resources
-from cube.model.restarts import AnnounceRestart
-from cube.model.rotation import ResealedValue, RotationPhase
-from cube.model.spec import (
+from cube.model.images.repository import Blob, PushedImage
+from cube.model.job import (
     CronSpec,
     DriverName,
     GroupSpec,
@@ -34,9 +25,18 @@ from cube.model.spec import (
     PortSpec,
     SecretRef,
 )
-from cube.model.stored import StoredKind
-from cube.model.trust import GossipKey, RevokeTokens, TokenRecord, TokenRole
-from cube.model.volumes import RelocateVolume
+from cube.model.levels import LEVEL
+from cube.model.lifecycle import Health, NodeStatus, TaskState
+from cube.model.network.addressing import Mesh, MeshKind, NetworkSettings
+from cube.model.network.certificates import CertificateSettings, CertificateStage, SiteCertificate
+from cube.model.resources import Resources
+from cube.model.restarts import AnnounceRestart
+from cube.model.security.apps import AppAction, ChangeApp
+from cube.model.security.join_tokens import join_token_id
+from cube.model.security.rotation import ResealedValue, RotationPhase
+from cube.model.security.trust import GossipKey, RevokeTokens, TokenRecord, TokenRole
+from cube.model.storage.stored_values import StoredKind
+from cube.model.storage.volumes import RelocateVolume
 from cube.statemachine.apply import apply
 from tests.builders import facts, group, job
 

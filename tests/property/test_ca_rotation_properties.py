@@ -9,8 +9,8 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from cube.model.ids import NodeId
-from cube.model.stored import StoredKind, StoredRef
-from cube.model.trust import GossipKey, key_id
+from cube.model.security.trust import GossipKey, key_id
+from cube.model.storage.stored_values import StoredKind, StoredRef
 from cube.statemachine.handlers.rotation import objection
 from cube.trust.adapters.envelope import open_envelope
 from tests.examples import examples

@@ -6,9 +6,9 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from cube.model import commands as c
-from cube.model.cronrun import DUE_COUNTED_MAX, RUNS_ACTIVE_MAX
+from cube.model.cron_runs import DUE_COUNTED_MAX, RUNS_ACTIVE_MAX
+from cube.model.job import Overlap
 from cube.model.outcome import PlanApplied
-from cube.model.spec import Overlap
 from cube.scheduler.plan import Scheduler
 from tests.builders import START_MS
 from tests.examples import examples

@@ -10,8 +10,8 @@ from hypothesis import strategies as st
 
 from cube.model import commands as c
 from cube.model.cluster import ClusterState
+from cube.model.job import JobSpec
 from cube.model.outcome import Rejected
-from cube.model.spec import JobSpec
 from tests.builders import Machine, group, job
 from tests.examples import examples
 

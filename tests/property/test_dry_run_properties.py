@@ -13,13 +13,9 @@ from cube.manager.dry_run import dry_run
 from cube.model import commands as c
 from cube.model.cluster import ClusterState
 from cube.model.deployment import DeploymentAction, DeploymentStatus
-from cube.model.dryrun import DryRun
+from cube.model.diagnostics.dry_run import DryRun
 from cube.model.ids import JobId
-from cube.model.launch import DriverInfo
-from cube.model.lifecycle import Desired, Health, NodeStatus, TaskState
-from cube.model.outcome import Done, JobAccepted, PlanApplied
-from cube.model.resources import Resources
-from cube.model.spec import (
+from cube.model.job import (
     Affinity,
     CheckSpec,
     CheckType,
@@ -37,6 +33,10 @@ from cube.model.spec import (
     UpdateOrder,
     UpdatePolicy,
 )
+from cube.model.launch import DriverInfo
+from cube.model.lifecycle import Desired, Health, NodeStatus, TaskState
+from cube.model.outcome import Done, JobAccepted, PlanApplied
+from cube.model.resources import Resources
 from cube.model.task import Task
 from cube.scheduler.plan import Scheduler
 from cube.scheduler.restart import completed_by_itself

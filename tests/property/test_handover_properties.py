@@ -9,9 +9,9 @@ from hypothesis import HealthCheck, event, given, settings
 from hypothesis import strategies as st
 
 from cube.model import commands as c
-from cube.model.spec import GroupSpec, JobType, MountSpec, MountType, UpdateOrder, UpdatePolicy
+from cube.model.job import GroupSpec, JobType, MountSpec, MountType, UpdateOrder, UpdatePolicy
+from cube.model.storage.volumes import written_by
 from cube.model.task import Task
-from cube.model.volumes import written_by
 from tests.builders import group, job
 from tests.examples import examples
 from tests.fakes.scheduler_cluster import Cluster

@@ -13,8 +13,9 @@ from cube.jobfile.one_task import book_task
 from cube.jobfile.read import parse_json, parse_toml, parse_tree
 from cube.jobfile.render import diff, render
 from cube.jobfile.toml import job_toml
+from cube.model.diagnostics.warnings import warnings
 from cube.model.errors import BadConfig, ConfigError
-from cube.model.spec import (
+from cube.model.job import (
     CheckType,
     JobSpec,
     JobType,
@@ -29,7 +30,6 @@ from cube.model.spec import (
     RestartCondition,
     UpdateOrder,
 )
-from cube.model.warnings import warnings
 from tests.examples import examples
 
 NAMES = st.from_regex(r"[a-z0-9]([a-z0-9-]{0,8}[a-z0-9])?", fullmatch=True)

@@ -15,9 +15,9 @@ from hypothesis import strategies as st
 from cube.model import commands as c
 from cube.model.cluster import ClusterState
 from cube.model.ids import JobId, NodeId, TaskId
+from cube.model.job import PortSpec, Protocol
 from cube.model.lifecycle import Desired, Health, NodeStatus, TaskState
-from cube.model.network import Mesh
-from cube.model.spec import PortSpec, Protocol
+from cube.model.network.addressing import Mesh
 from cube.model.task import Task
 from cube.network.core.names import Forward, NameTable, answer, failed
 from cube.network.core.plan import Planner, plan

@@ -11,9 +11,9 @@ from hypothesis import strategies as st
 
 from cube.model import commands as c
 from cube.model.cluster import ClusterState
+from cube.model.job import GroupSpec, JobSpec, JobType, UpdatePolicy
 from cube.model.lifecycle import Desired, TaskState
 from cube.model.resources import Resources
-from cube.model.spec import GroupSpec, JobSpec, JobType, UpdatePolicy
 from cube.model.task import Task
 from cube.scheduler.placement.preempt import DELTA, VICTIMS_MAX, Preemption
 from cube.scheduler.plan import Scheduler

@@ -8,8 +8,8 @@ from hypothesis import HealthCheck, event, given, settings
 from hypothesis import strategies as st
 
 from cube.model.deployment import DeploymentStatus
+from cube.model.job import CheckSpec, CheckType, GroupSpec, UpdateOrder, UpdatePolicy
 from cube.model.lifecycle import Desired, TaskState
-from cube.model.spec import CheckSpec, CheckType, GroupSpec, UpdateOrder, UpdatePolicy
 from cube.model.task import Task
 from tests.builders import group, job
 from tests.examples import examples

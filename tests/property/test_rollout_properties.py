@@ -12,9 +12,8 @@ from cube.api.slots import SlotsOfJobs, slots_of_job
 from cube.model import commands as c
 from cube.model.cluster import ClusterState, Job
 from cube.model.deployment import DeploymentAction, DeploymentStatus
-from cube.model.lifecycle import Desired, Health, NodeStatus, TaskState
-from cube.model.refusals import PASSING
-from cube.model.spec import (
+from cube.model.diagnostics.refusals import PASSING
+from cube.model.job import (
     CheckSpec,
     CheckType,
     Constraint,
@@ -26,6 +25,7 @@ from cube.model.spec import (
     UpdateOrder,
     UpdatePolicy,
 )
+from cube.model.lifecycle import Desired, Health, NodeStatus, TaskState
 from cube.model.task import Task
 from cube.scheduler.misplaced import WellPlaced
 from cube.scheduler.precheck import draining_nodes, quick_look

@@ -14,15 +14,11 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from cube.model import codec
 from cube.model import commands as c
 from cube.model.cluster import ClusterState
+from cube.model.encoding import codec
 from cube.model.ids import JobId, NodeId
-from cube.model.launch import DriverInfo
-from cube.model.lifecycle import Desired, NodeStatus, TaskState
-from cube.model.outcome import PlanApplied
-from cube.model.resources import Resources
-from cube.model.spec import (
+from cube.model.job import (
     Affinity,
     Constraint,
     DockerOptions,
@@ -37,6 +33,10 @@ from cube.model.spec import (
     PortSpec,
     ReschedulePolicy,
 )
+from cube.model.launch import DriverInfo
+from cube.model.lifecycle import Desired, NodeStatus, TaskState
+from cube.model.outcome import PlanApplied
+from cube.model.resources import Resources
 from cube.scheduler import agenda, plan_draft
 from cube.scheduler.placement.mirror import Mirror
 from cube.scheduler.placement.place import Placer
@@ -423,7 +423,7 @@ _SCRIPT = """
 import hashlib, sys
 from cube.model import codec
 from cube.model import commands as c
-from cube.model.spec import Affinity, JobType, Placement, PortSpec
+from cube.model.job import Affinity, JobType, Placement, PortSpec
 from cube.scheduler.plan import Scheduler
 from tests.builders import Machine, facts, group, job
 machine = Machine()

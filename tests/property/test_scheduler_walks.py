@@ -10,12 +10,9 @@ import pytest
 
 from cube.model import commands as c
 from cube.model.cluster import ClusterState
-from cube.model.explain import Obstacle
+from cube.model.diagnostics.explain import Obstacle
 from cube.model.ids import JobId
-from cube.model.launch import DriverInfo
-from cube.model.lifecycle import NodeStatus
-from cube.model.resources import Resources
-from cube.model.spec import (
+from cube.model.job import (
     Affinity,
     Constraint,
     JobSpec,
@@ -25,6 +22,9 @@ from cube.model.spec import (
     PlacementPolicy,
     PortSpec,
 )
+from cube.model.launch import DriverInfo
+from cube.model.lifecycle import NodeStatus
+from cube.model.resources import Resources
 from cube.scheduler import filters, score
 from cube.scheduler.filters import NodeSelector
 from cube.scheduler.placement.mirror import NO_PLACE, Mirror

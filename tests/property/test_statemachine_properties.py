@@ -10,9 +10,9 @@ from pathlib import Path
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from cube.model import codec
 from cube.model import commands as c
 from cube.model.cluster import ClusterState
+from cube.model.encoding import codec
 from cube.model.ids import CommandId
 from cube.model.lifecycle import may_move
 from cube.model.outcome import Rejected, RejectReason

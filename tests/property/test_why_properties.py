@@ -10,9 +10,9 @@ from hypothesis import strategies as st
 
 from cube.model import commands as c
 from cube.model.deployment import DeploymentAction
-from cube.model.explain import Explanation, ExplanationKind
+from cube.model.diagnostics.explain import Explanation, ExplanationKind
+from cube.model.job import CheckSpec, CheckType, ReschedulePolicy, UpdatePolicy
 from cube.model.lifecycle import Health, NodeStatus, TaskState
-from cube.model.spec import CheckSpec, CheckType, ReschedulePolicy, UpdatePolicy
 from cube.model.task import Task
 from cube.scheduler.why.explain import explain
 from tests.examples import examples

@@ -17,9 +17,7 @@ from hypothesis import strategies as st
 
 from cube.model import commands as c
 from cube.model.ids import ClusterId, NodeId, TaskId
-from cube.model.launch import Observation, RunState
-from cube.model.lifecycle import Desired, NodeStatus, TaskState
-from cube.model.spec import (
+from cube.model.job import (
     CheckSpec,
     CheckType,
     DriverName,
@@ -28,6 +26,8 @@ from cube.model.spec import (
     RestartCondition,
     RestartPolicy,
 )
+from cube.model.launch import Observation, RunState
+from cube.model.lifecycle import Desired, NodeStatus, TaskState
 from cube.model.task import Task
 from cube.worker.core import inputs as i
 from cube.worker.core import instructions as do

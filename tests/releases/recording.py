@@ -10,9 +10,9 @@ from pathlib import Path
 import msgspec
 from hypothesis import HealthCheck, given, settings
 
-from cube.model import codec
 from cube.model import commands as c
 from cube.model.cluster import ClusterState
+from cube.model.encoding import codec
 from cube.model.outcome import Rejected
 from cube.statemachine.apply import Step, apply
 from cube.statemachine.content import content_digest

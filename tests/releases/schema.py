@@ -10,8 +10,8 @@ from cube.api.handlers import internal
 from cube.cluster.member_list import Meta, _Stats
 from cube.gossip.packets import Packet
 from cube.model.commands import Command
+from cube.model.images.sharing import Fetched, FetchRequest
 from cube.model.sessions import ExecOrder, FromCommand, ToCommand
-from cube.model.sharing import Fetched, FetchRequest
 from cube.model.task import Task
 from cube.ports import blob_parts, cluster
 from cube.ports.log import Progress

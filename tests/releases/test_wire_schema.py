@@ -8,14 +8,14 @@ import pytest
 from cube.cluster.state_repair import Record
 from cube.drivers.process.records import Claim, Exit, Run, Verdict
 from cube.images.core.image_gc import ImageRecord
-from cube.model.audit import AuditNote
-from cube.model.codec import decode, encode_command
 from cube.model.commands import Command, Noop
+from cube.model.encoding.codec import decode, encode_command
+from cube.model.encoding.saved_state import SavedHeader
 from cube.model.ids import CommandId
+from cube.model.job import JobType
 from cube.model.levels import LEVEL, SINCE
-from cube.model.savedstate import SavedHeader
-from cube.model.spec import JobType
-from cube.model.trust import NodeKeys
+from cube.model.security.audit import AuditNote
+from cube.model.security.trust import NodeKeys
 from cube.network.adapters.linux.network import Made
 from cube.raft.directory import MemberFile
 from cube.raft.offline import Order

@@ -15,7 +15,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
 
-from cube.model.trust import ApiToken, format_api_token, parse_api_token
+from cube.model.security.trust import ApiToken, format_api_token, parse_api_token
 from tests.e2e.harness import Node, TestCluster, wait_for
 
 NODES = 3

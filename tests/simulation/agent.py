@@ -25,11 +25,11 @@ from cube.cluster.state_repair import StateRepair, Surroundings
 from cube.config import Config
 from cube.model.cluster import NodeFacts
 from cube.model.commands import InitCluster
+from cube.model.diagnostics.node_gc import DiskRoom
 from cube.model.errors import OutcomeUnknown, Unavailable
 from cube.model.ids import CommandId
 from cube.model.launch import DriverInfo
 from cube.model.levels import LEVEL
-from cube.model.node_gc import DiskRoom
 from cube.ports.cluster import JoinRequest, MemberStats
 from cube.ports.driver import Driver
 from cube.ports.log import LogStatus

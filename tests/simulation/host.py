@@ -10,8 +10,8 @@ from collections.abc import Callable
 from cube.drivers.process.lease import AGENT_FIRST_MS
 from cube.model.errors import DriverFailed
 from cube.model.ids import ClusterId, NodeId, TaskId
+from cube.model.job import Protocol
 from cube.model.launch import Launch, LaunchLease, RunState
-from cube.model.spec import Protocol
 from cube.ports.prober import Probed
 from tests.builders import START_MS
 from tests.fakes.disk import FakeDisk

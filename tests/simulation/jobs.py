@@ -7,7 +7,7 @@ from typing import Any
 
 import msgspec
 
-from cube.model.spec import (
+from cube.model.job import (
     CheckSpec,
     CheckType,
     CronSpec,

@@ -19,9 +19,9 @@ from cube.cluster.adapters.http_peers import (
 )
 from cube.cluster.cluster_clock import ClusterClock
 from cube.cluster.state_digests import StateDigests
+from cube.model.encoding.saved_state import encode_head
 from cube.model.errors import OutcomeUnknown, Unavailable
 from cube.model.ids import NodeId
-from cube.model.savedstate import encode_head
 from cube.ports.cluster import BootstrapView, JoinGrant, JoinRequest, LogRequest
 from cube.ports.log import Progress, RaftRole
 from cube.ports.remote import Redirected

@@ -14,8 +14,8 @@ import pytest
 from cube.api.handlers import nodes as node_handlers
 from cube.cluster import log_follower, proposer
 from cube.cluster.core.clocks import Clocks
-from cube.model.codec import decode_command, encode_command
 from cube.model.commands import ApplyPlan, Command
+from cube.model.encoding.codec import decode_command, encode_command
 from cube.model.ids import CommandId
 from cube.ports.log import RaftRole
 from cube.scheduler import liveness, rollout, singleton

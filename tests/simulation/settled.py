@@ -6,8 +6,8 @@ from collections import Counter
 from collections.abc import Iterable, Iterator
 
 from cube.model.cluster import Job
+from cube.model.job import JobSpec, JobType
 from cube.model.lifecycle import NodeStatus, TaskState
-from cube.model.spec import JobSpec, JobType
 from cube.statemachine.content import content_digest
 from tests.builders import START_MS
 from tests.invariants import violations

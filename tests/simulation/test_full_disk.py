@@ -11,8 +11,8 @@ from collections.abc import Callable, Coroutine
 from concurrent.futures import ProcessPoolExecutor
 from typing import Any, TypeVar
 
+from cube.model.job import DriverName, OnPartition
 from cube.model.lifecycle import NodeStatus
-from cube.model.spec import DriverName, OnPartition
 from cube.scheduler.liveness import HEARD_BY_GOSSIP_ONLY_MS
 from tests.builders import group, job
 from tests.simulation.cluster import Cluster

@@ -10,7 +10,7 @@ import msgspec
 from cube.jobfile.render import render
 from cube.model.errors import OutcomeUnknown, Unavailable
 from cube.model.ids import CommandId
-from cube.model.spec import JobSpec, JobType
+from cube.model.job import JobSpec, JobType
 from tests.simulation import jobs
 from tests.simulation.api import NOTHING, command_id
 from tests.simulation.cluster import Cluster

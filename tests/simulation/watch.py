@@ -8,11 +8,11 @@ from cube.cluster.state_feed import StateFeed
 from cube.model.cluster import ClusterState, Job
 from cube.model.commands import ApplyPlan, Body, CorrectTime, Entry, ReportTasks, SetNodeStatus
 from cube.model.ids import JobId, NodeId, TaskId
+from cube.model.job import JobType
 from cube.model.launch import Launch
 from cube.model.lifecycle import Desired, NodeStatus, TaskState
 from cube.model.outcome import Rejected
 from cube.model.reasons import StopReason, stop_reason_of
-from cube.model.spec import JobType
 from cube.model.task import Task
 from cube.scheduler.rollout import settled_at_ms
 from cube.statemachine.apply import Step

@@ -11,7 +11,7 @@ import pytest
 from cube.agent.network import why_none
 from cube.config import build
 from cube.model.errors import Unavailable
-from cube.model.network import RANGES, MeshKind
+from cube.model.network.addressing import RANGES, MeshKind
 from cube.network.adapters.linux import ranges
 
 REACHABLE = {"bind": {"advertise": "10.0.0.1"}}

@@ -22,9 +22,7 @@ from cube.jobfile.one_task import (
 from cube.jobfile.read import parse_tree
 from cube.jobfile.render import render
 from cube.model.errors import BadConfig
-from cube.model.lifecycle import TaskState
-from cube.model.resources import Resources
-from cube.model.spec import (
+from cube.model.job import (
     CheckType,
     DriverName,
     JobType,
@@ -32,6 +30,8 @@ from cube.model.spec import (
     Protocol,
     RestartCondition,
 )
+from cube.model.lifecycle import TaskState
+from cube.model.resources import Resources
 
 TASK: dict[str, Any] = {
     "ID": "21b23589-5d2d-4731-b5c9-a97e9832d021",

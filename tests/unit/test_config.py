@@ -14,9 +14,9 @@ from cube.config.load import SECTIONS, keys_of
 from cube.config.settings import BindSection, RaftSection
 from cube.model.cluster import ClusterSettings
 from cube.model.errors import BadConfig
-from cube.model.places import default_data_dir
+from cube.model.job import PlacementPolicy
+from cube.model.paths import default_data_dir
 from cube.model.resources import Resources
-from cube.model.spec import PlacementPolicy
 from cube.raft.settings import RaftSettings
 from tests.examples import examples
 

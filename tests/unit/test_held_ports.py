@@ -6,7 +6,7 @@ import socket
 
 import pytest
 
-from cube.model.spec import Protocol
+from cube.model.job import Protocol
 from cube.worker.adapters.held_ports import HeldPorts
 from tests.ports import free_ports
 

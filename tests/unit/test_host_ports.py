@@ -4,7 +4,7 @@ import socket
 
 import pytest
 
-from cube.model.spec import Protocol
+from cube.model.job import Protocol
 from cube.worker.adapters.host_ports import port_free
 
 KINDS = {Protocol.TCP: socket.SOCK_STREAM, Protocol.UDP: socket.SOCK_DGRAM}

@@ -5,7 +5,7 @@ import importlib.resources
 import pytest
 
 from cube.jobfile.read import parse_toml
-from cube.model.warnings import warnings
+from cube.model.diagnostics.warnings import warnings
 
 EXAMPLES = importlib.resources.files("cube") / "examples"
 GROUP = 'name = "j"\ntype = "service"\n[groups.g]\nimage = "i"\ncount = 1\n'

@@ -9,8 +9,7 @@ import pytest
 from cube.jobfile.read import parse_json, parse_toml, parse_tree
 from cube.jobfile.render import diff, render
 from cube.model.errors import BadConfig
-from cube.model.resources import Resources
-from cube.model.spec import (
+from cube.model.job import (
     CheckType,
     Constraint,
     CronSpec,
@@ -27,6 +26,7 @@ from cube.model.spec import (
     Ulimit,
     UpdateOrder,
 )
+from cube.model.resources import Resources
 from tests.unit.jobfile_mistakes import GROUP, ONE_ERROR, PLACE, PROCESS
 
 EXAMPLES = importlib.resources.files("cube") / "examples"

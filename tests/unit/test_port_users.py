@@ -11,7 +11,7 @@ from pathlib import Path
 
 import pytest
 
-from cube.model.spec import Protocol
+from cube.model.job import Protocol
 from cube.worker.adapters import port_users
 from cube.worker.adapters.port_users import user_of
 

@@ -8,8 +8,8 @@ import pytest
 
 from cube.agent.whereabouts import find_place
 from cube.config import build
-from cube.model.addresses import is_loopback
 from cube.model.errors import BadConfig
+from cube.model.parsing.addresses import is_loopback
 
 NAMES = {"alpha": "10.0.0.1", "beta": "10.0.0.2", "debian": "127.0.1.1"}
 

@@ -8,7 +8,7 @@ from cube.api import query
 from cube.api.bodies import read_json
 from cube.api.call import Call, Reply
 from cube.api.errors import invalid
-from cube.model.apps import NAMES_PER_APP_MAX, App, AppAction, ChangeApp
+from cube.model.security.apps import NAMES_PER_APP_MAX, App, AppAction, ChangeApp
 from cube.model.views.answers import Page
 from cube.model.views.apps import AppView
 

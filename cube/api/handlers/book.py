@@ -17,10 +17,10 @@ from cube.jobfile.one_task import BOOK_ID, BOOK_STATES, book_state, book_task
 from cube.model import commands
 from cube.model.cluster import ClusterState, Job
 from cube.model.ids import JobId
+from cube.model.job import SPECS_BYTES_MAX, CheckType
 from cube.model.origin import API
-from cube.model.spec import SPECS_BYTES_MAX, CheckType
+from cube.model.parsing.tree_text import json_tree
 from cube.model.task import Task
-from cube.model.treetext import json_tree
 
 Json = dict[str, object]
 

@@ -8,8 +8,8 @@ from cube.api.bodies import read_json, read_nothing
 from cube.api.call import Call, Reply
 from cube.api.errors import Problem
 from cube.api.render import rfc3339
-from cube.model.rotation import ca_id
-from cube.model.trust import DESCRIPTION_CHARS_MAX
+from cube.model.security.rotation import ca_id
+from cube.model.security.trust import DESCRIPTION_CHARS_MAX
 from cube.model.views.cluster import CaView, KeyRotation, WaitedFor
 from cube.statemachine.handlers.rotation import behind, sealed_otherwise
 

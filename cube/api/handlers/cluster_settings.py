@@ -11,13 +11,13 @@ from cube.api.bodies import Duration, read_json, within
 from cube.api.call import Call, Reply
 from cube.api.errors import invalid
 from cube.model import commands
-from cube.model.certificates import CA_CHARS_MAX, LETS_ENCRYPT, OFF, CertificateSettings
 from cube.model.cluster import FINISHED_FOR_MS_MIN, FINISHED_PER_SLOT_MAX, ClusterState
-from cube.model.images import REFERENCE, REFERENCE_CHARS_MAX
-from cube.model.ingress import IngressSettings
-from cube.model.network import RANGES, NetworkSettings, Transport
+from cube.model.images.references import REFERENCE, REFERENCE_CHARS_MAX
+from cube.model.job import PlacementPolicy
+from cube.model.network.addressing import RANGES, NetworkSettings, Transport
+from cube.model.network.certificates import CA_CHARS_MAX, LETS_ENCRYPT, OFF, CertificateSettings
+from cube.model.network.ingress import IngressSettings
 from cube.model.outcome import Done
-from cube.model.spec import PlacementPolicy
 from cube.model.units import exact_duration, format_duration, parse_duration_ms
 from cube.model.views.cluster import SettingsChanged, SettingsView
 

@@ -17,11 +17,11 @@ from cube.api.slots import count_everywhere
 from cube.model import commands
 from cube.model.cluster import ClusterState, Job
 from cube.model.deployment import Deployment, DeploymentAction, deployment_id, parse_deployment_id
+from cube.model.diagnostics.wording import reworded
 from cube.model.lifecycle import Desired, Health, TaskState
 from cube.model.task import Task
 from cube.model.views.answers import Page
 from cube.model.views.jobs import DeploymentGroupView, DeploymentView
-from cube.model.wording import reworded
 from cube.scheduler.deployments import deadline_ms, progress_ms
 
 _STEERED = {

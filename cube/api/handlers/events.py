@@ -20,10 +20,10 @@ from cube.api.errors import Problem
 from cube.api.render import name_of, rfc3339
 from cube.api.streams import ClientGone, client_is_gone, may_still, write
 from cube.model.cluster import ClusterState
+from cube.model.diagnostics.wording import reworded
 from cube.model.events import Event
 from cube.model.ids import NodeId
 from cube.model.units import parse_duration_ms
-from cube.model.wording import reworded
 from cube.ports.cluster import AppliedEvents
 
 TOPICS = ("cluster", "node", "job", "deployment", "task", "exec", "secret", "config", "audit")

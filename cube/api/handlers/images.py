@@ -16,10 +16,10 @@ from cube.api.render import rfc3339
 from cube.images.core.blob_placement import COPIES, places, ranked
 from cube.model.cluster import ClusterState, Job
 from cube.model.commands import RemoveImage
-from cube.model.images import digest_in
+from cube.model.images.references import digest_in
+from cube.model.images.repository import PushedImage, Repository, split, split_own
+from cube.model.job import JobSpec
 from cube.model.outcome import Done
-from cube.model.repository import PushedImage, Repository, split, split_own
-from cube.model.spec import JobSpec
 from cube.model.units import listed
 from cube.model.views.answers import Page
 from cube.model.views.images import ImageRemoved, ImageUserView, ImageView, RepositoryView

@@ -16,8 +16,8 @@ from cube.api.errors import Problem
 from cube.api.handlers.internal import check_own
 from cube.api.query import integer
 from cube.api.streams import relay
-from cube.model.repository import BLOB_DIGEST
-from cube.model.sharing import FetchRequest
+from cube.model.images.repository import BLOB_DIGEST
+from cube.model.images.sharing import FetchRequest
 from cube.ports.blob_parts import (
     BLOB_BYTES,
     BlobServer,

@@ -20,10 +20,10 @@ from cube.api.errors import Problem
 from cube.api.lookup import find_job
 from cube.model.cluster import ClusterState, Job, Node
 from cube.model.errors import DriverFailed
-from cube.model.images import digest_in
+from cube.model.images.references import digest_in
+from cube.model.images.repository import meant
+from cube.model.job import GroupSpec, JobSpec
 from cube.model.lifecycle import NodeStatus
-from cube.model.repository import meant
-from cube.model.spec import GroupSpec, JobSpec
 from cube.model.views.images import TagsView
 
 ASK_S = 12.0  # for all images: a driver asks for 10 s

@@ -31,16 +31,16 @@ from cube.jobfile.update import edits_of, taken_back
 from cube.model import commands
 from cube.model.cluster import ClusterState, Job, JobVersion
 from cube.model.deployment import deployment_id
+from cube.model.diagnostics.warnings import warnings
 from cube.model.ids import JobId
+from cube.model.job import COUNT_MAX, NAME_CHARS_MAX, SPECS_BYTES_MAX, JobSpec, JobType
 from cube.model.origin import API, is_origin
 from cube.model.outcome import Done, JobAccepted
-from cube.model.spec import COUNT_MAX, NAME_CHARS_MAX, SPECS_BYTES_MAX, JobSpec, JobType
-from cube.model.treetext import TEXT_BYTES_MAX, json_tree, toml_tree
+from cube.model.parsing.tree_text import TEXT_BYTES_MAX, json_tree, toml_tree
 from cube.model.views.answers import Page
 from cube.model.views.jobs import JobChanged, JobTree, JobValid, JobVersionView, JobView
 from cube.model.views.why import WhyView
-from cube.model.volumeclaims import volume_names_of
-from cube.model.warnings import warnings
+from cube.model.volume_claims import volume_names_of
 from cube.network.core import service_address
 from cube.ports.cluster import Proposed
 from cube.scheduler import dependencies, ports

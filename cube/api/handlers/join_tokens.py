@@ -13,9 +13,9 @@ from cube.api.handlers.tokens import check_description, lifetime_ms
 from cube.api.render import rfc3339
 from cube.model import commands
 from cube.model.cluster import ClusterState
-from cube.model.jointokens import JoinTokenRecord, join_token_id
 from cube.model.outcome import Done
-from cube.model.trust import format_join_token, secret_hash
+from cube.model.security.join_tokens import JoinTokenRecord, join_token_id
+from cube.model.security.trust import format_join_token, secret_hash
 from cube.model.views.access import JoinTokenMade, JoinTokenView, TokenChanged
 from cube.model.views.answers import Page
 

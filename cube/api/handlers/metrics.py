@@ -17,8 +17,8 @@ from cube.api.figures import FIGURES, Samples, Seen, samples_of
 from cube.api.handlers.jobs import summaries
 from cube.api.slots import JobSummary, Unplaced
 from cube.model.cluster import Job
+from cube.model.diagnostics.explain import Explanation, ExplanationKind, Obstacle
 from cube.model.errors import DriverFailed
-from cube.model.explain import Explanation, ExplanationKind, Obstacle
 from cube.model.launch import TaskStats
 from cube.model.lifecycle import TaskState
 from cube.model.task import Task

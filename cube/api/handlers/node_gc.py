@@ -7,7 +7,7 @@ from cube.api.bodies import read_nothing
 from cube.api.call import Call, Reply
 from cube.api.lookup import find_node
 from cube.api.render import rfc3339
-from cube.model.node_gc import ImageVerdict, OutputVerdict, Waste
+from cube.model.diagnostics.node_gc import ImageVerdict, OutputVerdict, Waste
 from cube.model.views.node_gc import GcDiskView, GcDoneView, GcImageView, GcOutputView, GcPlanView
 
 

@@ -20,15 +20,15 @@ from cube.api.handlers.jobs import read_job
 from cube.api.lookup import find_node
 from cube.jobfile.diff import spec_changes
 from cube.model import commands
-from cube.model.apps import App, NameKind
 from cube.model.cluster import ClusterState, Job, JobVersion
-from cube.model.dryrun import DryRun, GroupEffect, JobEffect, Move
+from cube.model.diagnostics.dry_run import DryRun, GroupEffect, JobEffect, Move
 from cube.model.ids import JobId
-from cube.model.images import digest_in, pinned
+from cube.model.images.references import digest_in, pinned
+from cube.model.job import GROUPS_MAX, MOUNTS_MAX, SPECS_BYTES_MAX, JobSpec
 from cube.model.lifecycle import NodeStatus
 from cube.model.outcome import JobAccepted, Rejected
-from cube.model.spec import GROUPS_MAX, MOUNTS_MAX, SPECS_BYTES_MAX, JobSpec
-from cube.model.stored import Stored, StoredVersion, parse_key, refs_of
+from cube.model.security.apps import App, NameKind
+from cube.model.storage.stored_values import Stored, StoredVersion, parse_key, refs_of
 from cube.model.units import parse_duration_ms
 from cube.model.views.dry_runs import (
     ChangeView,

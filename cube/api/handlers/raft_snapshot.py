@@ -13,7 +13,7 @@ from cube.api.call import Call
 from cube.api.errors import Problem
 from cube.api.streams import ClientGone, abort, write
 from cube.model.cluster import ClusterState
-from cube.model.savedstate import DigestOf, SavedHeader, encode_head
+from cube.model.encoding.saved_state import DigestOf, SavedHeader, encode_head
 from cube.statemachine import snapshot
 
 SAVES_MAX = 2  # at once on a node: each holds the whole encoded state

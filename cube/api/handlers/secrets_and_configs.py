@@ -15,7 +15,7 @@ from cube.model.cluster import ClusterState
 from cube.model.commands import RemoveStored, StoreVersion
 from cube.model.errors import BadPacket
 from cube.model.outcome import Done, StoredAccepted
-from cube.model.stored import NAME_ACCEPTED, Stored, StoredKind, StoredRef, is_name
+from cube.model.storage.stored_values import NAME_ACCEPTED, Stored, StoredKind, StoredRef, is_name
 from cube.model.views.answers import Page
 from cube.model.views.stored import (
     SecretCompared,

@@ -13,12 +13,12 @@ from cube.api.errors import Problem, did_you_mean
 from cube.api.lookup import shown
 from cube.api.render import rfc3339
 from cube.api.render_tasks import task_ip
-from cube.model.addresses import join_address
 from cube.model.cluster import ClusterState, Job, in_mesh
 from cube.model.ids import NodeId
-from cube.model.ingress import is_private_port, site_name, site_port
-from cube.model.network import service_address
-from cube.model.spec import GroupSpec
+from cube.model.job import GroupSpec
+from cube.model.network.addressing import service_address
+from cube.model.network.ingress import is_private_port, site_name, site_port
+from cube.model.parsing.addresses import join_address
 from cube.model.task import Task, TaskPort
 from cube.model.views.answers import Page
 from cube.model.views.services import AnswerView, EndpointView, ServiceView, SiteView

@@ -9,7 +9,7 @@ from cube.api.bodies import read_json, read_nothing
 from cube.api.call import Call, Reply
 from cube.api.errors import Problem
 from cube.api.sign_in_codes import CODE_MS
-from cube.model.trust import format_api_token
+from cube.model.security.trust import format_api_token
 from cube.model.views.access import SignedIn, SignInCode
 
 

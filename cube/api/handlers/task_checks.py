@@ -13,11 +13,11 @@ from cube.api.call import Call
 from cube.api.errors import Problem
 from cube.api.render import rfc3339
 from cube.api.slots import Unplaced
-from cube.model.checks import asked, target_of
 from cube.model.cluster import Node
+from cube.model.diagnostics.checks import asked, target_of
+from cube.model.job import CheckSpec, GroupSpec
 from cube.model.lifecycle import Health, NodeStatus, TaskState
 from cube.model.reasons import IMAGE_CHECK
-from cube.model.spec import CheckSpec, GroupSpec
 from cube.model.task import Task
 from cube.model.views.tasks import CheckView
 

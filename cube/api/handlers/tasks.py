@@ -22,13 +22,13 @@ from cube.api.lookup import find_node, find_task
 from cube.api.slots import Place, Unplaced, place_of
 from cube.model import commands
 from cube.model.cluster import Job
-from cube.model.explain import Explanation
+from cube.model.diagnostics.explain import Explanation
 from cube.model.ids import NodeId, TaskId
-from cube.model.ingress import INGRESS_JOB
 from cube.model.lifecycle import TaskState
+from cube.model.network.ingress import INGRESS_JOB
 from cube.model.outcome import Done, TaskStopped
+from cube.model.parsing.signals import ACCEPTED, REAL_TIME_MAX, signal_name
 from cube.model.proxy_trust import RESERVED, is_operator
-from cube.model.signals import ACCEPTED, REAL_TIME_MAX, signal_name
 from cube.model.task import Task
 from cube.model.views.answers import Page
 from cube.model.views.tasks import TaskChanged, TaskSignalled, TaskView

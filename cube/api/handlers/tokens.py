@@ -11,7 +11,7 @@ from cube.api.errors import Problem, invalid
 from cube.api.render import rfc3339
 from cube.model import commands
 from cube.model.outcome import Done
-from cube.model.trust import (
+from cube.model.security.trust import (
     DESCRIPTION_CHARS_MAX,
     RevokeTokens,
     TokenRecord,

@@ -21,6 +21,7 @@ from cube.api.render import rfc3339
 from cube.model.cluster import ClusterState, Node
 from cube.model.errors import DriverFailed, OutcomeUnknown, Unavailable
 from cube.model.ids import NodeId
+from cube.model.storage.volumes import RelocateVolume, Volume
 from cube.model.views.answers import Page
 from cube.model.views.volumes import (
     NodeVolumes,
@@ -29,8 +30,7 @@ from cube.model.views.volumes import (
     VolumeRemoved,
     VolumeView,
 )
-from cube.model.volumeclaims import all_volumes, claims_of, records_named
-from cube.model.volumes import RelocateVolume, Volume
+from cube.model.volume_claims import all_volumes, claims_of, records_named
 
 NAME_CHARS_MAX = 255
 

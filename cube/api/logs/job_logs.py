@@ -40,7 +40,7 @@ from cube.model.errors import Unavailable
 from cube.model.ids import JobId, NodeId
 from cube.model.lifecycle import NodeStatus
 from cube.model.task import Task
-from cube.model.taskids import JobTaskIds
+from cube.model.task_ids import JobTaskIds
 from cube.model.views.answers import ProblemView
 from cube.model.views.tasks import LogLine
 

@@ -13,8 +13,8 @@ from cube.api.logs.task_logs import STREAMS, TAIL_MAX
 from cube.api.openapi.schemas import Schema, words_of
 from cube.api.query import INTEGER_MAX, LIMIT_DEFAULT, LIMIT_MAX, LIST_FORMATS
 from cube.api.slots import JobStatus
+from cube.model.job import JobType
 from cube.model.lifecycle import TaskState
-from cube.model.spec import JobType
 
 _FLAG: Schema = {"type": "integer", "enum": [0, 1], "default": 0}
 _TEXT: Schema = {"type": "string"}

@@ -13,15 +13,15 @@ from cube.api.handlers.plans import ACTIONS
 from cube.api.query import WORDS_MAX
 from cube.api.slots import JobStatus
 from cube.jobfile.schema import DURATION, job_schema
-from cube.model.cronrun import RunStatus
+from cube.model.cron_runs import RunStatus
 from cube.model.deployment import DeploymentStatus
+from cube.model.diagnostics.explain import ExplanationKind
 from cube.model.events import Event
-from cube.model.explain import ExplanationKind
+from cube.model.job import JobType, PlacementPolicy, Protocol
 from cube.model.lifecycle import Desired, GossipStatus, Health, NodeStatus, TaskState
-from cube.model.network import MeshKind
+from cube.model.network.addressing import MeshKind
+from cube.model.security.trust import TokenRole
 from cube.model.sessions import ExecOrder, FromCommand, ToCommand
-from cube.model.spec import JobType, PlacementPolicy, Protocol
-from cube.model.trust import TokenRole
 from cube.ports.log import RaftRole
 
 Schema = dict[str, Any]

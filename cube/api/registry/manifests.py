@@ -21,8 +21,21 @@ from cube.api.call import Call
 from cube.api.errors import Problem
 from cube.api.registry_errors import IS_LOCAL, VERSION, Refusal
 from cube.model.errors import OutcomeUnknown, Unavailable
-from cube.model.manifests import INDEXES, MANIFEST_BYTES_MAX, OCI_INDEX, Manifest, parse_manifest
-from cube.model.repository import BLOB_DIGEST, TAG, Blob, PushedImage, Repository, is_repository
+from cube.model.images.manifests import (
+    INDEXES,
+    MANIFEST_BYTES_MAX,
+    OCI_INDEX,
+    Manifest,
+    parse_manifest,
+)
+from cube.model.images.repository import (
+    BLOB_DIGEST,
+    TAG,
+    Blob,
+    PushedImage,
+    Repository,
+    is_repository,
+)
 from cube.ports.blobs import ClusterBlobs
 from cube.ports.sharing import ImageSharing
 

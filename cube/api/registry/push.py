@@ -20,7 +20,7 @@ from cube.api.registry.manifests import (
 from cube.api.registry_errors import Refusal
 from cube.images.core.blob_placement import COPIES
 from cube.model import commands as c
-from cube.model.manifests import (
+from cube.model.images.manifests import (
     MANIFEST_BYTES_MAX,
     MANIFESTS,
     Descriptor,
@@ -28,7 +28,7 @@ from cube.model.manifests import (
     parse_manifest,
     platform_of,
 )
-from cube.model.repository import BLOBS_MAX, Blob, PushedImage, digest_of
+from cube.model.images.repository import BLOBS_MAX, Blob, PushedImage, digest_of
 from cube.ports.blobs import ClusterBlobs, Secured
 
 DEPTH_MAX = 3  # an index of indexes; nobody has been seen to go deeper

@@ -7,8 +7,8 @@ import click
 from cube.cli.context import Settings, command, group
 from cube.cli.exits import USAGE, CommandError
 from cube.cli.output import answer, listing, note, out, table
-from cube.model.addresses import is_loopback, split_address
-from cube.model.jointokens import join_command
+from cube.model.parsing.addresses import is_loopback, split_address
+from cube.model.security.join_tokens import join_command
 from cube.model.units import whole_number
 
 USES_DIGITS_MAX = 5

@@ -10,7 +10,7 @@ from __future__ import annotations
 import json
 import re
 
-from cube.model.redaction import HIDDEN as HIDDEN
+from cube.model.security.redaction import HIDDEN as HIDDEN
 
 # Keys of a spec whose texts stay: names, kinds and policies.
 _SHOWN = frozenset((

@@ -18,7 +18,7 @@ from cube.cli.waiting.failures import last_output, logs_command, why_failed
 from cube.cli.waiting.rollout import POLL_S
 from cube.cli.waiting.watching import keep_watching
 from cube.client.client import Client
-from cube.model.stored import FROM_FILES
+from cube.model.storage.stored_values import FROM_FILES
 from cube.model.views.jobs import DeploymentView
 
 OVER = ("successful", "failed", "rolled_back")

@@ -40,9 +40,9 @@ from cube.cli.waiting.watching import display
 from cube.client.client import Client
 from cube.client.contexts import Contexts
 from cube.client.errors import ClientError
-from cube.model.addresses import join_address
+from cube.model.diagnostics.rootless import WITHOUT_ROOT
 from cube.model.origin import FILES
-from cube.model.rootless import WITHOUT_ROOT
+from cube.model.parsing.addresses import join_address
 from cube.model.units import plural
 from cube.model.views.tasks import TaskView
 

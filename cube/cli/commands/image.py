@@ -13,7 +13,7 @@ from cube.cli.exits import FAILED, USAGE, CommandError, clean
 from cube.cli.output import age, answer, note, out, raw, table
 from cube.client.client import Client
 from cube.client.errors import ApiProblem
-from cube.model.repository import short, split
+from cube.model.images.repository import short, split
 from cube.model.units import format_size, plural
 from cube.model.views.images import ImageUserView, ImageView
 

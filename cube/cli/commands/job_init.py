@@ -29,7 +29,7 @@ def job_init(settings: Settings, name: str, has_all: bool, driver: str | None) -
         raise CommandError(USAGE, f"{name!r} is not a name for a job", NAME_ACCEPTED)
     if has_all:
         from cube.jobfile.skeleton import skeleton
-        from cube.model.spec import DriverName
+        from cube.model.job import DriverName
 
         text = skeleton(name, DriverName(driver or "docker"))
     else:

@@ -17,9 +17,7 @@ from cube.cli.context import Settings, command, group
 from cube.cli.exits import CONFLICT, FAILED, NOT_FOUND, USAGE, CommandError, clean
 from cube.cli.install.systemd import start_command
 from cube.cli.output import note, out, raw
-from cube.model.addresses import is_loopback, split_address
-from cube.model.errors import BadConfig, BadPacket, Unavailable
-from cube.model.savedstate import (
+from cube.model.encoding.saved_state import (
     PREFIX_BYTES,
     DigestOf,
     SavedHeader,
@@ -28,11 +26,13 @@ from cube.model.savedstate import (
     decode_head,
     head_bytes,
 )
+from cube.model.errors import BadConfig, BadPacket, Unavailable
+from cube.model.parsing.addresses import is_loopback, split_address
 from cube.model.units import format_size, listed, plural
 
 if TYPE_CHECKING:
     from cube.agent.restoring import Saved
-    from cube.model.trust import NodeKeys
+    from cube.model.security.trust import NodeKeys
 
 VOLUMES_SHOWN_MAX = 5
 
@@ -201,7 +201,7 @@ def restore(
     of the state are encrypted with the cluster key, which FILE does not have: it is in keys.json of
     every node, so a copy of one is needed.
     """
-    from cube.model.volumeclaims import all_volumes
+    from cube.model.volume_claims import all_volumes
 
     raft_address, names = _places(config, {**places, "data_dir": data_dir, "insecure": insecure})
     given = "".join(f" --{name} {value}" for name, value in places.items() if value is not None)
@@ -329,7 +329,7 @@ def _places(config_file: str | None, flags: dict[str, Any]) -> tuple[str, tuple[
     from cube.agent.trust import host_names
     from cube.agent.whereabouts import SystemHost, find_place
     from cube.config import load
-    from cube.model.addresses import join_address
+    from cube.model.parsing.addresses import join_address
 
     try:
         config = find_place(load(config_file, os.environ, flags), "", SystemHost())

@@ -9,7 +9,7 @@ import stat
 from pathlib import Path
 
 from cube.client.client import Client
-from cube.model.addresses import is_loopback, split_address
+from cube.model.parsing.addresses import is_loopback, split_address
 
 _LISTENS = "0A"  # in /proc/net/tcp
 _KERNELS = ("/proc", "/sys", "/dev")  # a job cannot name these

@@ -27,7 +27,7 @@ from cube.model.views.jobs import JobChanged, JobView
 
 if TYPE_CHECKING:
     from cube.compose.preparation import ValueToStore
-    from cube.model.spec import JobSpec
+    from cube.model.job import JobSpec
 
 GROUPS_SHOWN = 3  # of those whose image may be meant
 LOOKS_MAX = 10  # others change the job each time between the look at it and the write
@@ -140,7 +140,7 @@ def _other_job(
 def _undone_changes(job: JobView, old: JobSpec, new: JobSpec) -> list[str]:
     """Return the changes by `cube update` that would be undone, and storage that would be replaced."""
     from cube.jobfile.update import taken_back
-    from cube.model.volumes import storage_changes
+    from cube.model.storage.volumes import storage_changes
 
     return [*map(words_of(job), taken_back(job.edits, old, new)), *storage_changes(old, new)]
 
@@ -165,7 +165,7 @@ def _programs(tree: Mapping[str, object]) -> set[str]:
 def _tree(new: Submission) -> Mapping[str, object]:
     """Empty when it cannot be read."""
     from cube.model.errors import BadConfig
-    from cube.model.treetext import json_tree, toml_tree
+    from cube.model.parsing.tree_text import json_tree, toml_tree
 
     try:
         read = toml_tree if new.content_type == FORMATS["toml"] else json_tree

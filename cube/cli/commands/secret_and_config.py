@@ -11,7 +11,7 @@ from cube.cli.confirm import confirm, yes_option
 from cube.cli.context import Settings, command, group
 from cube.cli.exits import USAGE, CommandError, clean
 from cube.cli.output import age, answer, listing, note, out, raw, table, write
-from cube.model.stored import CERT, StoredKind
+from cube.model.storage.stored_values import CERT, StoredKind
 from cube.model.units import listed, plural
 
 

@@ -10,7 +10,7 @@ from cube.cli.context import Settings, command, group
 from cube.cli.exits import clean
 from cube.cli.job_state import ENDED
 from cube.cli.output import Style, age, answer, listing, note, out, raw, room, table
-from cube.model.addresses import join_address
+from cube.model.parsing.addresses import join_address
 from cube.model.views.jobs import JobView
 from cube.model.views.tasks import TaskChanged, TaskView
 

@@ -6,8 +6,8 @@ from collections.abc import Sequence
 
 from cube.cli.exits import clean
 from cube.client.client import Client
-from cube.model.certificates import ACCOUNT, ORDER
-from cube.model.stored import CERT
+from cube.model.network.certificates import ACCOUNT, ORDER
+from cube.model.storage.stored_values import CERT
 from cube.model.units import listed
 from cube.model.views.stored import StoredView
 

@@ -15,8 +15,8 @@ from cube.cli.output import age, answer, note, out
 from cube.client.client import Client
 from cube.client.clustertime import now
 from cube.model.levels import OWNERSHIP
-from cube.model.places import NODE_RECORD_FILE, OPERATOR_TOKEN_FILE
-from cube.model.trust import FIRST_OPERATOR, RESTORED_OPERATOR, parse_api_token
+from cube.model.paths import NODE_RECORD_FILE, OPERATOR_TOKEN_FILE
+from cube.model.security.trust import FIRST_OPERATOR, RESTORED_OPERATOR, parse_api_token
 
 RECENT = datetime.timedelta(days=30)
 ROUNDS_MAX = 5  # of removing tokens singly, while a thief may create more

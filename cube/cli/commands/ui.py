@@ -21,7 +21,7 @@ from cube.cli.output import note, out
 from cube.client.client import Client
 from cube.client.errors import ApiProblem
 from cube.client.registry_port import is_trusted
-from cube.model.addresses import is_loopback, join_address
+from cube.model.parsing.addresses import is_loopback, join_address
 from cube.model.views.access import SignInCode
 
 FRAGMENT = "sign-in"  # lib/arrival.js of the dashboard looks for it

@@ -13,7 +13,7 @@ from cube.cli.files.compose import words_of
 from cube.cli.job_state import serves, word_of
 from cube.cli.names import job_of
 from cube.cli.output import Style, age, out, raw, table
-from cube.model.explain import ExplanationKind
+from cube.model.diagnostics.explain import ExplanationKind
 from cube.model.views.jobs import JobView
 
 

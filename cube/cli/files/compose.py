@@ -104,7 +104,7 @@ HINT = "docs/compose.md lists every key and what becomes of it"
 
 def _read(gate: ReadGate, directory: Path, path: str) -> bytes | None:
     """None: it is not there. One byte more than what is accepted tells the reader that it is too long."""
-    from cube.model.treetext import TEXT_BYTES_MAX
+    from cube.model.parsing.tree_text import TEXT_BYTES_MAX
 
     try:
         file = directory / Path(path).expanduser()

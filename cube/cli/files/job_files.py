@@ -21,7 +21,7 @@ from cube.cli.output import note
 if TYPE_CHECKING:
     from cube.client.client import Client
     from cube.compose.preparation import Build, ValueToStore
-    from cube.model.spec import JobSpec
+    from cube.model.job import JobSpec
 
 JOB_BYTES_MAX = 1 << 20  # the API's own bound
 FILES_MAX = 16  # merged over each other
@@ -171,8 +171,8 @@ def read_spec(files: JobFiles) -> JobSpec:
     """The job in the files; what is not honoured, and what has to be stored for it, is told on stderr.
     Raises CommandError."""
     from cube.jobfile.read import parse_json, parse_toml
+    from cube.model.diagnostics.warnings import warnings
     from cube.model.errors import BadConfig
-    from cube.model.warnings import warnings
 
     found, format_ = _read(files)
     if format_ == "compose":

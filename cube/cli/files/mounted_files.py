@@ -9,7 +9,7 @@ from pathlib import Path
 from cube.cli.files.read_gate import real_path
 from cube.compose.hostpaths import FILES_MAX
 from cube.compose.surroundings import LocalFile, LocalFiles
-from cube.model.stored import CONFIG_BYTES_MAX
+from cube.model.storage.stored_values import CONFIG_BYTES_MAX
 
 ENTRIES_MAX = 1_000  # looked at in one directory and below it: what has more has too much anyway
 

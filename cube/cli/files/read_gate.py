@@ -60,7 +60,7 @@ class ReadGate:
 
     def __init__(self, directory: Path) -> None:
         from cube.client.contexts import Contexts
-        from cube.model.places import default_data_dir
+        from cube.model.paths import default_data_dir
 
         self._directory = real_path(directory)
         self._allowed = [self._directory, *map(real_path, allowed_paths())]

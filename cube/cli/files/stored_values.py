@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, NamedTuple
 from cube.cli.output import note
 from cube.client.client import Client
 from cube.client.errors import ApiProblem
-from cube.model.stored import BY_HAND
+from cube.model.storage.stored_values import BY_HAND
 from cube.model.units import listed, plural
 from cube.model.views.stored import StoredView
 

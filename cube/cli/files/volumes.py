@@ -9,9 +9,9 @@ from cube.cli.files.stored_values import PendingValue
 from cube.cli.files.task_files import read_file
 from cube.client.client import Client
 from cube.client.errors import ApiProblem, ClientError
-from cube.model import copies
-from cube.model.spec import JobSpec, MountSpec
-from cube.model.stored import KIND_OF_MOUNT, StoredRef
+from cube.model.job import JobSpec, MountSpec
+from cube.model.storage import copies
+from cube.model.storage.stored_values import KIND_OF_MOUNT, StoredRef
 from cube.model.views.tasks import TaskView
 
 Copies = dict[str, PendingValue]  # by the file's name in its volume

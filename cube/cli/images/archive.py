@@ -26,8 +26,8 @@ from cube.cli.files.archives import ArchiveRefused, BoundedMember, refusing
 from cube.cli.images.transfer import Progress, check_rights, own_name, tell
 from cube.client.registry import PIECE_BYTES, ClusterRegistry, in_pieces
 from cube.client.registry_port import Passed
-from cube.model.manifests import DOCKER_IMAGE, INDEXES, MANIFEST_BYTES_MAX, parse_manifest
-from cube.model.repository import BLOB_DIGEST, BLOBS_MAX, digest_of
+from cube.model.images.manifests import DOCKER_IMAGE, INDEXES, MANIFEST_BYTES_MAX, parse_manifest
+from cube.model.images.repository import BLOB_DIGEST, BLOBS_MAX, digest_of
 
 MEMBERS_MAX = 5 * BLOBS_MAX  # the older form has four for each layer
 GZIP_LEVEL = 3  # twice as quick as 6, and 5 % larger

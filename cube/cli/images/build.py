@@ -19,7 +19,7 @@ from cube.cli.images.transfer import check_rights, own_name
 from cube.cli.output import note
 from cube.client.errors import ApiProblem
 from cube.compose.preparation import Build
-from cube.model.repository import split_own
+from cube.model.images.repository import split_own
 
 # Builders put beside an image when it was built: each build would be a new one, and replace all tasks.
 _SAME_AGAIN = {"BUILDX_NO_DEFAULT_ATTESTATIONS": "1"}

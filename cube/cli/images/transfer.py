@@ -8,8 +8,8 @@ from cube.cli.exits import USAGE, CommandError, clean
 from cube.cli.output import note
 from cube.client.registry import ClusterRegistry
 from cube.client.registry_port import Passed
-from cube.model.images import split_registry
-from cube.model.repository import split_own
+from cube.model.images.references import split_registry
+from cube.model.images.repository import split_own
 from cube.model.units import format_size, plural
 
 TELLING_BYTES_MIN = 1 << 20  # less is there before anybody reads of it

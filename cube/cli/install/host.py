@@ -21,8 +21,8 @@ from cube.cli.exits import CONFLICT, FAILED, USAGE, CommandError
 from cube.cli.install.systemd import BOOTED
 from cube.config import Config, build
 from cube.model.errors import BadConfig
-from cube.model.places import LOCK_FILE, default_data_dir
-from cube.model.treetext import toml_tree
+from cube.model.parsing.tree_text import toml_tree
+from cube.model.paths import LOCK_FILE, default_data_dir
 
 ENGINE_GROUP = "docker"  # whose members may use the engine's socket
 PROGRAM = "CUBE_PROGRAM"  # the one file says where it is: what runs is what it has unpacked

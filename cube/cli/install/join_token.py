@@ -11,8 +11,8 @@ from pathlib import Path
 from cube.cli.exits import CONFLICT, USAGE, CommandError
 from cube.cli.tokenfile import read_token
 from cube.client.introduction import fingerprint
-from cube.model.places import CA_FILE, NODE_RECORD_FILE
-from cube.model.trust import parse_join_token
+from cube.model.paths import CA_FILE, NODE_RECORD_FILE
+from cube.model.security.trust import parse_join_token
 
 TOKEN_FILE = "/etc/cube/join-token"
 _CERTIFICATE = re.compile(r"-----BEGIN CERTIFICATE-----[^-]+-----END CERTIFICATE-----")

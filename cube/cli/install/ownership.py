@@ -13,7 +13,7 @@ from pathlib import Path
 
 import cube
 from cube.cli.exits import FAILED, CommandError
-from cube.model.places import LOCK_FILE
+from cube.model.paths import LOCK_FILE
 
 
 def check_root_only(program: str, config: Path, *, is_one_file: bool) -> None:

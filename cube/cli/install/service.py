@@ -40,9 +40,9 @@ from cube.config import Config
 from cube.drivers.docker.engine.settings import CONTAINERS_GROUP
 from cube.drivers.process.settings import CGROUP_PARENT, CGROUP_ROOT
 from cube.drivers.task_files import ROOTS
-from cube.model.addresses import is_loopback, join_address
+from cube.model.diagnostics.path_faults import firewalld_command
 from cube.model.errors import Unavailable
-from cube.model.path_faults import firewalld_command
+from cube.model.parsing.addresses import is_loopback, join_address
 from cube.model.units import plural
 from cube.network.adapters.linux.tools import attempt
 

@@ -10,8 +10,8 @@ from pathlib import Path
 import msgspec
 
 from cube.cli.exits import FAILED, CommandError
-from cube.model import places
-from cube.model.places import default_data_dir
+from cube.model import paths
+from cube.model.paths import default_data_dir
 
 NAME = "cube"  # of the agent's service
 UNIT = f"/etc/systemd/system/{NAME}.service"
@@ -81,7 +81,7 @@ def _run(*argv: str) -> subprocess.CompletedProcess[str]:
         raise CommandError(FAILED, f"cannot run {argv[0]}", str(error)) from None
 
 
-BOOTED = Path(places.BOOTED)
+BOOTED = Path(paths.BOOTED)
 
 
 def start_command(data_dir: str, given: str = "", booted: Path = BOOTED) -> str:

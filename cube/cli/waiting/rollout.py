@@ -33,7 +33,7 @@ from cube.cli.waiting.progress import Display, Lines, steps_of
 from cube.client.client import Client
 from cube.client.clustertime import now
 from cube.client.errors import ApiProblem
-from cube.model.refusals import OF_IMAGE
+from cube.model.diagnostics.refusals import OF_IMAGE
 from cube.model.units import format_duration, plural
 from cube.model.views.jobs import DeploymentView, JobView
 from cube.model.views.tasks import TaskView

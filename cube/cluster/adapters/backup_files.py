@@ -23,8 +23,7 @@ from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import BinaryIO, TypeVar
 
-from cube.model.errors import BadPacket, Unavailable
-from cube.model.savedstate import (
+from cube.model.encoding.saved_state import (
     PREFIX_BYTES,
     DigestOf,
     SavedHeader,
@@ -35,6 +34,7 @@ from cube.model.savedstate import (
     head_bytes,
     signed,
 )
+from cube.model.errors import BadPacket, Unavailable
 from cube.model.units import format_size
 from cube.ports.backups import Backup, Encode
 

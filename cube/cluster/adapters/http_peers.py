@@ -9,9 +9,9 @@ from typing import TypeVar
 import aiohttp
 import msgspec
 
-from cube.model.addresses import split_address
 from cube.model.errors import OutcomeUnknown, Unavailable
 from cube.model.ids import NodeId
+from cube.model.parsing.addresses import split_address
 from cube.ports.clock import ComparedClock
 from cube.ports.cluster import BootstrapView, JoinGrant, JoinRequest, LogRequest
 from cube.ports.log import FEED_BYTES_MAX, Progress

@@ -16,8 +16,8 @@ from collections.abc import Awaitable, Callable
 
 from cube.host.accepting import Acceptor
 from cube.host.descriptors import is_reserved
-from cube.model.addresses import join_address, split_address
 from cube.model.errors import BadPacket, CubeError, Unavailable
+from cube.model.parsing.addresses import join_address, split_address
 from cube.ports.datagrams import DATAGRAM_BYTES_MAX, EXCHANGE_BYTES_MAX
 
 log = logging.getLogger(__name__)

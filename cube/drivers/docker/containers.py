@@ -29,8 +29,8 @@ from cube.drivers.docker.labels import (
 from cube.drivers.docker.renamed import named_back
 from cube.model.errors import DriverFailed
 from cube.model.ids import TaskId
+from cube.model.job import Protocol
 from cube.model.launch import Launch, Observation, RunState
-from cube.model.spec import Protocol
 
 log = logging.getLogger(__name__)
 

@@ -37,10 +37,10 @@ from cube.drivers.docker.storage.files import open_files
 from cube.drivers.docker.usage import Usages
 from cube.drivers.process.host import boot_id
 from cube.drivers.task_files import TaskFiles
-from cube.model import allowed
 from cube.model.errors import DriverFailed, Unavailable
 from cube.model.ids import ClusterId, NodeId, TaskId
-from cube.model.images import ImagePulled, ImageSeen
+from cube.model.images.references import ImagePulled, ImageSeen
+from cube.model.job import MountType, Protocol
 from cube.model.launch import (
     DriverInfo,
     ExecResult,
@@ -50,8 +50,8 @@ from cube.model.launch import (
     RunState,
     TaskStats,
 )
+from cube.model.security import privileges
 from cube.model.sessions import ExecOrder
-from cube.model.spec import MountType, Protocol
 from cube.ports.clock import Clock
 from cube.ports.session import Session
 
@@ -171,7 +171,7 @@ class DockerDriver:
         except DriverFailed as failure:
             return DriverInfo(self.name, healthy=False, reason=failure.message)
         allow = ",".join(sorted(self._settings.allow))
-        return DriverInfo(self.name, healthy=True, attributes={**facts, allowed.ALLOW: allow})
+        return DriverInfo(self.name, healthy=True, attributes={**facts, privileges.ALLOW: allow})
 
     async def recover(self) -> list[Observation]:
         found = await self._engine.call(partial(containers.listing, marks=self._marks))
@@ -228,7 +228,7 @@ class DockerDriver:
     async def prepare(self, launch: Launch) -> str:
         check_allowed(launch, self._settings.allow)
         mode = launch.docker.network_mode
-        if allowed.is_named_network(mode):
+        if privileges.is_named_network(mode):
             await self._engine.call(partial(containers.check_network, mode=mode))
         names = {one.source for one in launch.mounts if one.type is MountType.VOLUME}
         if names and "volumes" not in self._settings.allow:

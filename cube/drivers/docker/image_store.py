@@ -13,7 +13,7 @@ from cube.drivers.docker.engine.engine import CONNECT_S, Client
 from cube.drivers.docker.engine.failures import explain, shorten
 from cube.drivers.docker.labels import KEPT_PREFIX, LABEL_TASK_NAME, NAME_PREFIX
 from cube.model.errors import DriverFailed
-from cube.model.images import ImageSeen, canonical
+from cube.model.images.references import ImageSeen, canonical
 
 USERS_MAX = 5  # told of one image: somebody has it, and who are examples
 REMOVE_S = (

@@ -42,11 +42,11 @@ from cube.drivers.docker.engine.failures import (
 from cube.drivers.docker.engine.settings import DockerSettings, OwnRegistry
 from cube.drivers.docker.logins import header_for
 from cube.drivers.docker.request import check_paths
-from cube.model.addresses import split_address
-from cube.model.apps import NODE_IMAGES
 from cube.model.errors import DriverFailed
-from cube.model.images import ImagePulled, canonical, digest_in, is_digest, pinned
+from cube.model.images.references import ImagePulled, canonical, digest_in, is_digest, pinned
 from cube.model.launch import Launch
+from cube.model.parsing.addresses import split_address
+from cube.model.security.apps import NODE_IMAGES
 
 log = logging.getLogger(__name__)
 

@@ -18,7 +18,7 @@ from cube.drivers.docker.engine.engine import Client
 from cube.drivers.docker.labels import LABEL_CLUSTER, LABEL_NETWORK, Raw
 from cube.model.ids import TaskId
 from cube.model.launch import Launch, LaunchFile, LaunchNetwork, LaunchValue
-from cube.model.stored import StoredKind, StoredRef
+from cube.model.storage.stored_values import StoredKind, StoredRef
 
 log = logging.getLogger(__name__)
 

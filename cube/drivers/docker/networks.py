@@ -32,7 +32,7 @@ from cube.model.launch import Launch
 log = logging.getLogger(__name__)
 
 # The engine's own pools end after some thirty networks. These are 1024; none is in a range that a
-# cluster's own network may have (cube.model.network.RANGES).
+# cluster's own network may have (cube.model.network.addressing.RANGES).
 RANGE = ipaddress.IPv4Network("10.176.0.0/12")
 SUBNET_BITS = 22  # a Linux bridge has 1024 ports at most
 SUBNET_TRIES = 16  # others take one at the same moment

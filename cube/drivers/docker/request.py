@@ -6,11 +6,11 @@ from cube.drivers.docker import mesh
 from cube.drivers.docker.engine.settings import DockerSettings
 from cube.drivers.docker.labels import OTHERS_NETWORK, Marks, network_names
 from cube.host import oom_score
-from cube.model import allowed
 from cube.model.errors import DriverFailed
-from cube.model.images import pinned
+from cube.model.images.references import pinned
+from cube.model.job import DockerOptions, MountSpec, MountType
 from cube.model.launch import Launch
-from cube.model.spec import DockerOptions, MountSpec, MountType
+from cube.model.security import privileges as allowed
 
 CPU_PERIOD_US = 100_000  # the kernel's own default
 CPU_QUOTA_US_MIN = 1_000  # the kernel refuses less: 10 millicores

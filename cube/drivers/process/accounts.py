@@ -16,7 +16,7 @@ from collections.abc import Iterator
 from pathlib import Path
 
 from cube.drivers.process.failures import transient
-from cube.model.ingress import PROXY_UID
+from cube.model.network.ingress import PROXY_UID
 
 CLAIMS = "/var/lib/cube-accounts"  # of all agents of this host. On disk, as what the tasks own is
 _LAST = "last"  # a link to the number that was given last: each rests as long as the range allows

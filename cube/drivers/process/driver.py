@@ -37,7 +37,6 @@ from cube.drivers.process.starting import last_words, lay_out, spawn_supervisor
 from cube.drivers.process.users import ROOT
 from cube.drivers.process.wire import Order, first, read_all, unpack
 from cube.drivers.task_files import TaskFiles
-from cube.model.allowed import ALLOW
 from cube.model.errors import DriverFailed
 from cube.model.ids import ClusterId, NodeId, TaskId
 from cube.model.launch import (
@@ -50,6 +49,7 @@ from cube.model.launch import (
     RunState,
     TaskStats,
 )
+from cube.model.security.privileges import ALLOW
 from cube.model.sessions import ExecOrder
 from cube.model.units import format_size
 from cube.ports.clock import Clock

@@ -13,9 +13,9 @@ from cube.drivers.process.settings import ProcessSettings
 from cube.drivers.process.users import User, user_of
 from cube.drivers.process.wire import pack
 from cube.host import oom_score
-from cube.model import signals
+from cube.model.job import Ulimit
 from cube.model.launch import Launch
-from cube.model.spec import Ulimit
+from cube.model.parsing import signals
 
 INHERITED = ("PATH", "HOME", "LANG")  # of the agent's environment; nothing else
 # Of a task's order, what holds for a command beside it.
@@ -143,7 +143,7 @@ def _absolute(working_dir: str) -> str:
 
 
 def signal_number(name: str) -> int:
-    """As cube.model.signals has it. Raises DriverFailed."""
+    """As cube.model.parsing.signals has it. Raises DriverFailed."""
     number = signals.signal_number(name)
     if number is None:
         raise permanent("bad_signal", f"unknown signal {name!r}")

@@ -5,7 +5,12 @@ from __future__ import annotations
 import msgspec
 
 from cube.drivers.process.accounts import CLAIMS
-from cube.model.allowed import ACCOUNTS_DEFAULT, USERS_DEFAULT, account_range, process_words
+from cube.model.security.privileges import (
+    ACCOUNTS_DEFAULT,
+    USERS_DEFAULT,
+    account_range,
+    process_words,
+)
 
 CGROUP_ROOT = "/sys/fs/cgroup"
 CGROUP_PARENT = "cube"
@@ -18,7 +23,7 @@ class ProcessSettings(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     log_segments: int = 2
     cgroup_root: str = CGROUP_ROOT
     cgroup_parent: str = CGROUP_PARENT  # a group of this name below each hierarchy's root
-    allow: tuple[str, ...] = ()  # of cube.model.allowed.PROCESS_ALLOW_WORDS
+    allow: tuple[str, ...] = ()  # of cube.model.security.privileges.PROCESS_ALLOW_WORDS
     users: tuple[str, ...] = USERS_DEFAULT  # whom tasks may name, under an agent that is root
     user: str = ""  # of tasks that name none; empty: each has an account of its own
     accounts: tuple[int, int] = account_range(ACCOUNTS_DEFAULT)  # from which to which, for those

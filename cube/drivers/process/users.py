@@ -12,7 +12,10 @@ import msgspec
 from cube.drivers.process.accounts import Accounts
 from cube.drivers.process.failures import permanent
 from cube.drivers.process.settings import ProcessSettings
-from cube.model.allowed import (
+from cube.model.job import ID_MAX
+from cube.model.launch import Launch
+from cube.model.network.ingress import PROXY_UID
+from cube.model.security.privileges import (
     ANY_USER,
     AS_USER,
     PROCESS_ALLOW_WORDS,
@@ -20,9 +23,6 @@ from cube.model.allowed import (
     lacking,
     refusal,
 )
-from cube.model.ingress import PROXY_UID
-from cube.model.launch import Launch
-from cube.model.spec import ID_MAX
 
 ROOT = 0  # the id of the user and of the group that may do everything
 

@@ -8,10 +8,10 @@ from collections.abc import AsyncIterator
 import aiohttp
 
 from cube.cluster.adapters.http_peers import HttpPeers, decoded
-from cube.model.addresses import split_address
 from cube.model.errors import Unavailable
 from cube.model.ids import NodeId
-from cube.model.sharing import Fetched, FetchRequest
+from cube.model.images.sharing import Fetched, FetchRequest
+from cube.model.parsing.addresses import split_address
 from cube.ports.blob_parts import (
     BLOB_BYTES,
     BlobSize,

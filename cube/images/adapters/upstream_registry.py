@@ -18,15 +18,15 @@ import msgspec
 
 from cube import __version__
 from cube.model.errors import Unavailable
-from cube.model.images import DEFAULT_REGISTRY
-from cube.model.manifests import (
+from cube.model.images.manifests import (
     DOCKER_IMAGE,
     DOCKER_INDEX,
     MANIFEST_BYTES_MAX,
     OCI_IMAGE,
     OCI_INDEX,
 )
-from cube.model.repository import BLOB_DIGEST, digest_of
+from cube.model.images.references import DEFAULT_REGISTRY
+from cube.model.images.repository import BLOB_DIGEST, digest_of
 from cube.ports.blobs import PIECE_BYTES
 
 # Where a registry is that does not answer at its name.

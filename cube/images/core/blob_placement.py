@@ -16,10 +16,10 @@ from collections.abc import Collection, Iterable, Mapping, Sequence, Set
 import msgspec
 
 from cube.model.cluster import ClusterState, Node
+from cube.model.diagnostics.node_gc import DiskRoom
 from cube.model.ids import NodeId
+from cube.model.images.repository import Blob, Repository
 from cube.model.lifecycle import NodeStatus
-from cube.model.node_gc import DiskRoom
-from cube.model.repository import Blob, Repository
 from cube.model.units import plural
 
 COPIES = 2  # the death of any one machine is survived

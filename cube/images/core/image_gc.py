@@ -15,8 +15,8 @@ from collections.abc import Sequence, Set
 import msgspec
 
 from cube.images.core.disk import CLEAR_PERCENT
-from cube.model.images import ImagePulled, ImageSeen, canonical, digest_in, repository
-from cube.model.node_gc import DiskRoom, ImageVerdict
+from cube.model.diagnostics.node_gc import DiskRoom, ImageVerdict
+from cube.model.images.references import ImagePulled, ImageSeen, canonical, digest_in, repository
 from cube.model.units import format_duration
 
 RECORDS_MAX = 5_000  # images of one node; what is pulled beyond is never removed

@@ -6,9 +6,9 @@ import re
 from collections.abc import Sequence
 
 from cube.model.ids import NodeId
-from cube.model.images import canonical, repository
-from cube.model.repository import TAG, is_repository
-from cube.model.sharing import FetchRequest, Part
+from cube.model.images.references import canonical, repository
+from cube.model.images.repository import TAG, is_repository
+from cube.model.images.sharing import FetchRequest, Part
 
 ASKED_MAX = 2  # nodes that may be down, before this one fetches by itself
 # A name with a dot, and no port: on a port, or by an address, it is somebody's own registry.

@@ -16,7 +16,7 @@ class ChangeView(msgspec.Struct, frozen=True):
 
 
 class GroupEffectView(msgspec.Struct, frozen=True):
-    """Slots, each counted once at most; see cube.model.dryrun.GroupEffect."""
+    """Slots, each counted once at most; see cube.model.diagnostics.dry_run.GroupEffect."""
 
     create: int
     stop: int

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from cube.model.cluster import ClusterState, in_mesh
-from cube.model.network import Transport
+from cube.model.network.addressing import Transport
 from cube.model.units import listed
 
 NAMED_MAX = 3  # nodes that the warning names

@@ -8,12 +8,12 @@ from __future__ import annotations
 
 import msgspec
 
-from cube.model.addresses import join_address
 from cube.model.cluster import ClusterState, Job, Node, in_mesh, port_key
 from cube.model.ids import NodeId
-from cube.model.ingress import is_private_port
+from cube.model.job import GroupSpec, PortSpec, Protocol
 from cube.model.lifecycle import NodeStatus
-from cube.model.spec import GroupSpec, PortSpec, Protocol
+from cube.model.network.ingress import is_private_port
+from cube.model.parsing.addresses import join_address
 from cube.model.task import Task
 
 # What listens on these ports speaks no HTTP: a browser is no help there.

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Collection
 from typing import Protocol
 
-from cube.model.network import Firewall, Mesh
+from cube.model.network.addressing import Firewall, Mesh
 from cube.network.core.values import NodeNetwork
 
 

@@ -18,10 +18,10 @@ import msgspec
 from cube.model.cluster import ClusterState, Job, port_key
 from cube.model.deployment import DeploymentStatus
 from cube.model.ids import NodeId
-from cube.model.ingress import INGRESS_JOB, is_private_port
+from cube.model.job import GroupSpec, JobSpec, Protocol
 from cube.model.lifecycle import Desired, TaskState
-from cube.model.network import service_address
-from cube.model.spec import GroupSpec, JobSpec, Protocol
+from cube.model.network.addressing import service_address
+from cube.model.network.ingress import INGRESS_JOB, is_private_port
 from cube.model.task import Task, TaskPort
 from cube.network.core.values import (
     DnsClient,

@@ -19,7 +19,7 @@ from functools import cached_property
 import msgspec
 
 from cube.model.ids import JobId
-from cube.model.network import GATEWAY_NUMBER
+from cube.model.network.addressing import GATEWAY_NUMBER
 from cube.network.core import dns
 from cube.network.core.dns import Code, Question, RecordType
 from cube.network.core.values import DnsClient, NodeNetwork, Service

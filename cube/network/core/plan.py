@@ -14,9 +14,9 @@ import immutables
 from cube.model.cluster import ClusterState, Job, Node
 from cube.model.derived import are_same
 from cube.model.ids import JobId, NodeId
-from cube.model.ingress import INGRESS_JOB
 from cube.model.lifecycle import NodeStatus
-from cube.model.network import gateway
+from cube.model.network.addressing import gateway
+from cube.model.network.ingress import INGRESS_JOB
 from cube.network.core.job_plan import JobPart, MeshNode, ingress_network, part_of, replaced_spec
 from cube.network.core.values import NodeNetwork, Peer, PublishedPort
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Collection, Mapping, Sequence
 
-from cube.model.network import UNREACHABLE_MAX
+from cube.model.network.addressing import UNREACHABLE_MAX
 
 PEERS_PER_ROUND = 3  # so the cost does not grow with the cluster
 MISSES_MIN = 3  # rounds in a row without a reply, before a path is reported

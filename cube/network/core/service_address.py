@@ -10,13 +10,13 @@ from collections.abc import Mapping
 
 import msgspec
 
-from cube.model.addresses import join_address
 from cube.model.cluster import ClusterState, Job, Node, in_mesh
+from cube.model.job import DriverName, GroupSpec, JobSpec, PortSpec
 from cube.model.lifecycle import NodeStatus
-from cube.model.network import MeshKind, service_address
-from cube.model.servicename import NamedPort, NoAddress, service_in, split
-from cube.model.spec import DriverName, GroupSpec, JobSpec, PortSpec
-from cube.model.treeread import join
+from cube.model.network.addressing import MeshKind, service_address
+from cube.model.network.service_names import NamedPort, NoAddress, service_in, split
+from cube.model.parsing.addresses import join_address
+from cube.model.parsing.tree_reader import join
 
 NODES_ASKED_MAX = 16  # of those outside the network: they are alike
 

@@ -9,8 +9,8 @@ from __future__ import annotations
 import msgspec
 
 from cube.model.ids import JobId, NodeId, TaskId
-from cube.model.network import Transport
-from cube.model.spec import Protocol
+from cube.model.job import Protocol
+from cube.model.network.addressing import Transport
 
 SLOTS_FEW, SLOTS_MANY = 12, 240  # each divides by 1, 2, 3, 4, 6 and 12
 

@@ -22,9 +22,9 @@ import socket
 from collections.abc import Callable
 
 from cube.host.descriptors import is_reserved
+from cube.model.diagnostics.log_throttle import LogThrottle
 from cube.model.errors import BadConfig, BadPacket, ConfigError, Unavailable
 from cube.model.ids import NodeId
-from cube.model.log_throttle import LogThrottle
 from cube.ports.log import LEARNERS_MAX
 from cube.raft.library import POLL_ERROR, POLL_READ, Message, Peer, Poller, monotonic
 from cube.raft.transport import wire

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import numpy as np
 
-from cube.model.spec import PlacementPolicy
+from cube.model.job import PlacementPolicy
 from cube.scheduler import score
 from cube.scheduler.placement.mirror import NO_PLACE, Mirror
 from cube.scheduler.placement.node_scores import NodeScores, ranks_of, room_for, zone_loads

@@ -17,9 +17,9 @@ from cube.model.cluster import ClusterState, Node, port_key
 from cube.model.commands import ApplyPlan
 from cube.model.events import Event, NodeEvent, TaskEvent
 from cube.model.ids import NodeId
+from cube.model.job import Affinity, Constraint, GroupSpec, PlacementPolicy
 from cube.model.lifecycle import ENDED
 from cube.model.resources import NOTHING, Resources
-from cube.model.spec import Affinity, Constraint, GroupSpec, PlacementPolicy
 from cube.scheduler import filters, score
 from cube.scheduler.attributes import attribute, matches
 from cube.scheduler.filters import NodeSelector

@@ -8,7 +8,7 @@ import msgspec
 import numpy as np
 
 from cube.model.ids import NodeId
-from cube.model.spec import PlacementPolicy
+from cube.model.job import PlacementPolicy
 from cube.scheduler import score
 from cube.scheduler.placement.mirror import NO_PLACE, Mirror, Scan
 from cube.scheduler.placement.vector import Bools, Demand, Ints

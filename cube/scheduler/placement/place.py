@@ -17,8 +17,8 @@ import msgspec
 import numpy as np
 
 from cube.model.ids import JobId, NodeId
+from cube.model.job import PlacementPolicy
 from cube.model.resources import NOTHING, Resources
-from cube.model.spec import PlacementPolicy
 from cube.scheduler import filters, score
 from cube.scheduler.placement.columns import by_columns, by_zones
 from cube.scheduler.placement.heap import by_heap

@@ -19,9 +19,9 @@ import msgspec
 
 from cube.model.cluster import ClusterState, Node, port_key
 from cube.model.ids import JobId, NodeId, TaskId
+from cube.model.job import JobType
 from cube.model.lifecycle import TaskState
 from cube.model.resources import NOTHING, Resources
-from cube.model.spec import JobType
 from cube.model.task import Task
 from cube.scheduler import filters
 from cube.scheduler.work import PlacementRequest

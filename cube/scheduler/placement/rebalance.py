@@ -19,9 +19,9 @@ import msgspec
 
 from cube.model.cluster import ClusterState, Job, Node
 from cube.model.ids import NodeId, TaskId
+from cube.model.job import GroupSpec, JobType, PlacementPolicy
 from cube.model.reasons import StopReason
 from cube.model.resources import NOTHING, Resources
-from cube.model.spec import GroupSpec, JobType, PlacementPolicy
 from cube.model.task import Task
 from cube.scheduler import filters, score
 from cube.scheduler.attributes import attribute, satisfies

@@ -8,8 +8,8 @@ import msgspec
 import numpy as np
 import numpy.typing as npt
 
+from cube.model.job import PlacementPolicy
 from cube.model.resources import Resources
-from cube.model.spec import PlacementPolicy
 from cube.scheduler import score
 from cube.scheduler.filters import NodeSelector
 

@@ -6,7 +6,13 @@ from collections.abc import Iterator, Mapping, Sequence
 from typing import assert_never
 
 from cube.model.deployment import deployment_id
-from cube.model.explain import Explanation, ExplanationKind, NodeExplanation, Obstacle, Reason
+from cube.model.diagnostics.explain import (
+    Explanation,
+    ExplanationKind,
+    NodeExplanation,
+    Obstacle,
+    Reason,
+)
 from cube.model.ids import NodeId
 from cube.model.lifecycle import TaskState
 from cube.model.reasons import StopReason

@@ -13,9 +13,9 @@ import msgspec
 
 from cube.model.cluster import ClusterState, Job
 from cube.model.deployment import DeploymentStatus
-from cube.model.explain import Explanation, ExplanationKind, Reason
+from cube.model.diagnostics.explain import Explanation, ExplanationKind, Reason
+from cube.model.job import JobType
 from cube.model.reasons import cause_in
-from cube.model.spec import JobType
 from cube.model.task import Task
 from cube.model.units import format_duration
 from cube.scheduler import cron

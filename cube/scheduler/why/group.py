@@ -5,9 +5,9 @@ from __future__ import annotations
 from collections.abc import Sequence
 
 from cube.model.cluster import ClusterState, Job
-from cube.model.explain import Explanation, ExplanationKind, NodeExplanation, Reason
+from cube.model.diagnostics.explain import Explanation, ExplanationKind, NodeExplanation, Reason
+from cube.model.job import GroupSpec
 from cube.model.lifecycle import TaskState
-from cube.model.spec import GroupSpec
 from cube.model.task import Task
 from cube.model.units import plural
 from cube.scheduler.failures import BAD_ENDS, failures_of

@@ -6,10 +6,10 @@ import re
 from collections.abc import Iterator
 
 from cube.model.cluster import ClusterState, Job, in_mesh, port_key
-from cube.model.explain import Explanation, ExplanationKind
+from cube.model.diagnostics.explain import Explanation, ExplanationKind
+from cube.model.diagnostics.path_faults import PathFault, path_faults
+from cube.model.job import DriverName, GroupSpec
 from cube.model.lifecycle import NodeStatus
-from cube.model.path_faults import PathFault, path_faults
-from cube.model.spec import DriverName, GroupSpec
 from cube.model.task import Task
 from cube.scheduler.failures import failures_of
 

@@ -6,7 +6,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 
 from cube.model.cluster import ClusterState, Job, Node
-from cube.model.explain import Explanation, ExplanationKind, Reason
+from cube.model.diagnostics.explain import Explanation, ExplanationKind, Reason
 from cube.model.launch import DISK_FACT, DISK_SHORT, DriverInfo
 from cube.model.lifecycle import NodeStatus, TaskState
 from cube.model.restarts import restarting

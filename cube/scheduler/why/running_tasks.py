@@ -7,12 +7,12 @@ from typing import assert_never
 
 from cube.model.cluster import ClusterState, Job
 from cube.model.deployment import DeploymentStatus, deployment_id
-from cube.model.explain import Explanation, ExplanationKind, Reason
+from cube.model.diagnostics.explain import Explanation, ExplanationKind, Reason
+from cube.model.diagnostics.memory import kills_told
 from cube.model.ids import NodeId
+from cube.model.job import GroupSpec, JobType
 from cube.model.lifecycle import Health, TaskState
-from cube.model.memory import kills_told
 from cube.model.reasons import TaskReason, task_reason_of
-from cube.model.spec import GroupSpec, JobType
 from cube.model.task import Task
 from cube.model.units import exact_size
 from cube.scheduler.advice import advice

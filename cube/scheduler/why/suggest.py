@@ -12,15 +12,15 @@ from collections.abc import Callable, Iterator, Sequence
 import msgspec
 
 from cube.model import commands as c
-from cube.model.allowed import ALLOW, AS_USER, key_of
 from cube.model.cluster import ClusterState, Job, Node, NodeFacts, port_key
-from cube.model.explain import Obstacle
+from cube.model.diagnostics.explain import Obstacle
 from cube.model.ids import JobId, NodeId
+from cube.model.job import Constraint, GroupSpec, JobType, Operator
 from cube.model.launch import DISK_FACT, DISK_SHORT, DriverInfo
 from cube.model.levels import LEVEL
 from cube.model.lifecycle import NodeStatus
 from cube.model.resources import Resources
-from cube.model.spec import Constraint, GroupSpec, JobType, Operator
+from cube.model.security.privileges import ALLOW, AS_USER, key_of
 from cube.model.task import Task
 from cube.model.units import exact_size, format_cores
 from cube.scheduler import filters

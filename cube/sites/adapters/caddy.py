@@ -26,7 +26,8 @@ import aiohttp
 from cube.host.file_disk import write_atomically
 from cube.host.trees import remove_tree, unfinished_in
 from cube.model.errors import Unavailable
-from cube.model.ingress import (
+from cube.model.job import MountSpec, MountType
+from cube.model.network.ingress import (
     ADMIN_DIRECTORY,
     CHALLENGES,
     CONFIG_FILE,
@@ -34,7 +35,6 @@ from cube.model.ingress import (
     PROXY_UID,
     SOCKET,
 )
-from cube.model.spec import MountSpec, MountType
 from cube.sites.core.proxy_config import ADMIN_HOST
 
 LOAD_TIMEOUT_S = 20.0  # of a document with thousands of certificates

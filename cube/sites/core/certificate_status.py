@@ -4,10 +4,10 @@ from __future__ import annotations
 
 import datetime
 
-from cube.model.certificates import OFF, CertificateStage, SiteCertificate
 from cube.model.cluster import ClusterState, Job
-from cube.model.explain import Explanation, ExplanationKind
-from cube.model.stored import CERT
+from cube.model.diagnostics.explain import Explanation, ExplanationKind
+from cube.model.network.certificates import OFF, CertificateStage, SiteCertificate
+from cube.model.storage.stored_values import CERT
 from cube.model.units import format_duration
 from cube.model.views.services import SiteView
 from cube.sites.core.certificates import secret_of

@@ -10,14 +10,14 @@ from collections.abc import Mapping, Sequence
 
 import msgspec
 
-from cube.model.certificates import (
+from cube.model.cluster import ClusterState
+from cube.model.network.certificates import (
     OFF,
     CertificateSettings,
     CertificateStage,
     SiteCertificate,
 )
-from cube.model.cluster import ClusterState
-from cube.model.stored import CERT, Stored, StoredKind, StoredRef
+from cube.model.storage.stored_values import CERT, Stored, StoredKind, StoredRef
 
 RETRY_MS, RETRY_MS_MAX = 3_600_000, 86_400_000  # after a refusal; doubles
 ASKED_MS_MAX = 7 * 86_400_000  # an authority that asks for a longer pause is asked again after this

@@ -8,7 +8,7 @@ import immutables
 
 from cube.model.cluster import Job
 from cube.model.ids import JobId
-from cube.model.spec import GroupSpec
+from cube.model.job import GroupSpec
 
 
 def certified_names(jobs: immutables.Map[JobId, Job]) -> tuple[str, ...]:

@@ -11,11 +11,13 @@ from collections.abc import Iterator, Mapping, Sequence
 import immutables
 import msgspec
 
-from cube.model.addresses import join_address
 from cube.model.cluster import ClusterState, Job, Node, in_mesh
 from cube.model.derived import Derived, are_same
 from cube.model.ids import JobId, NodeId
-from cube.model.ingress import (
+from cube.model.job import GroupSpec
+from cube.model.lifecycle import Desired
+from cube.model.network.addressing import gateway, service_address, task_address
+from cube.model.network.ingress import (
     ADMIN_DIRECTORY,
     CHALLENGES,
     DIRECTORY,
@@ -26,9 +28,7 @@ from cube.model.ingress import (
     site_port,
     sites_of,
 )
-from cube.model.lifecycle import Desired
-from cube.model.network import gateway, service_address, task_address
-from cube.model.spec import GroupSpec
+from cube.model.parsing.addresses import join_address
 from cube.model.task import Task
 from cube.network.core.job_plan import replaced_spec
 

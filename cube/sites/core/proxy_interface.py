@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Protocol
 
-from cube.model.spec import MountSpec
+from cube.model.job import MountSpec
 from cube.sites.core.proxy_config import Certificate
 
 

@@ -4,16 +4,22 @@ from __future__ import annotations
 
 import msgspec
 
-from cube.model.addresses import is_loopback
 from cube.model.cluster import ClusterState, Job, in_mesh, port_key
 from cube.model.commands import DeleteJob, SubmitJob
-from cube.model.explain import Explanation, ExplanationKind, Reason
+from cube.model.diagnostics.explain import Explanation, ExplanationKind, Reason
 from cube.model.ids import JobId
-from cube.model.images import canonical
-from cube.model.ingress import HTTP_PORT, HTTPS_PORT, INGRESS_GROUP, INGRESS_JOB, ingress_job
+from cube.model.images.references import canonical
+from cube.model.job import SPECS_BYTES_MAX, JobSpec, JobType, Protocol
 from cube.model.lifecycle import NodeStatus
+from cube.model.network.ingress import (
+    HTTP_PORT,
+    HTTPS_PORT,
+    INGRESS_GROUP,
+    INGRESS_JOB,
+    ingress_job,
+)
+from cube.model.parsing.addresses import is_loopback
 from cube.model.proxy_trust import is_trusted
-from cube.model.spec import SPECS_BYTES_MAX, JobSpec, JobType, Protocol
 from cube.sites.core.proxy_config import owners
 
 ACTOR = "leader"  # who has submitted a version that nobody has changed

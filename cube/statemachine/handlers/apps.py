@@ -16,8 +16,13 @@ from collections.abc import Iterable
 import msgspec
 
 from cube.model import commands as c
-from cube.model.app_names import image_aliases, names_in
-from cube.model.apps import (
+from cube.model.cluster import ClusterState
+from cube.model.images.references import digest_in
+from cube.model.job import JobSpec
+from cube.model.levels import OWNERSHIP
+from cube.model.outcome import Done, Outcome, Rejected, RejectReason
+from cube.model.security.app_names import image_aliases, names_in
+from cube.model.security.apps import (
     APP_ACCEPTED,
     APPS_MAX,
     NAMES_PER_APP_MAX,
@@ -32,12 +37,7 @@ from cube.model.apps import (
     owner_of,
     split_name,
 )
-from cube.model.cluster import ClusterState
-from cube.model.images import digest_in
-from cube.model.levels import OWNERSHIP
-from cube.model.outcome import Done, Outcome, Rejected, RejectReason
-from cube.model.spec import JobSpec
-from cube.model.trust import TokenRole
+from cube.model.security.trust import TokenRole
 from cube.model.units import listed
 from cube.statemachine.actors import announce
 from cube.statemachine.draft import Draft

@@ -4,14 +4,14 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 
-from cube.model.audit import AuditNote
 from cube.model.cluster import ClusterState
 from cube.model.commands import Command
+from cube.model.diagnostics.wording import reworded
 from cube.model.events import AuditEvent
 from cube.model.ids import NodeId, TaskId
 from cube.model.outcome import Outcome, Rejected
+from cube.model.security.audit import AuditNote
 from cube.model.units import plural
-from cube.model.wording import reworded
 from cube.statemachine.actors import named
 
 DONE, REFUSED, UNKNOWN = "done", "refused", "unknown"

@@ -5,7 +5,9 @@ from __future__ import annotations
 import msgspec
 
 from cube.model import commands as c
-from cube.model.certificates import (
+from cube.model.cluster import MESSAGE_CHARS_MAX
+from cube.model.events import SecretEvent
+from cube.model.network.certificates import (
     ACCOUNT,
     ANSWER_CHARS_MAX,
     CERTIFICATES_MAX,
@@ -17,10 +19,8 @@ from cube.model.certificates import (
     CertificateStage,
     Challenge,
 )
-from cube.model.cluster import MESSAGE_CHARS_MAX
-from cube.model.events import SecretEvent
 from cube.model.outcome import Done, Outcome, Rejected, RejectReason
-from cube.model.stored import CERT, StoredKind, StoredRef
+from cube.model.storage.stored_values import CERT, StoredKind, StoredRef
 from cube.statemachine.draft import Draft
 from cube.statemachine.handlers import stored
 

@@ -9,8 +9,8 @@ leads through more than 50,000 dependencies: that took the log's thread a second
 
 from __future__ import annotations
 
+from cube.model.job import JobSpec
 from cube.model.outcome import Rejected, RejectReason
-from cube.model.spec import JobSpec
 from cube.statemachine.draft import Draft
 
 PATH_SHOWN_MAX = 12  # groups of a circle that are named

@@ -21,8 +21,8 @@ from cube.model.deployment import (
     DeploymentStep,
 )
 from cube.model.ids import JobId
+from cube.model.job import VERSIONS_MAX, JobType
 from cube.model.outcome import Done, Outcome, Rejected, RejectReason
-from cube.model.spec import VERSIONS_MAX, JobType
 from cube.statemachine import specs
 from cube.statemachine.draft import Draft
 from cube.statemachine.handlers import apps, images, network

@@ -16,9 +16,9 @@ from types import MappingProxyType
 import msgspec
 
 from cube.model.cluster import Job, JobVersion
-from cube.model.images import digest_in, is_digest
-from cube.model.repository import has, meant
-from cube.model.spec import JobSpec
+from cube.model.images.references import digest_in, is_digest
+from cube.model.images.repository import has, meant
+from cube.model.job import JobSpec
 from cube.model.task import Task
 from cube.statemachine.draft import Draft
 

@@ -6,10 +6,10 @@ import msgspec
 
 from cube.model import commands as c
 from cube.model.cluster import JOBS_MAX, Job, JobVersion
+from cube.model.job import COUNT_MAX, JobType
 from cube.model.lifecycle import Desired
 from cube.model.outcome import Done, JobAccepted, Outcome, Rejected, RejectReason
 from cube.model.reasons import StopReason
-from cube.model.spec import COUNT_MAX, JobType
 from cube.statemachine.draft import Draft
 from cube.statemachine.handlers import cycles, deployments, images, network, runs, sites, stored
 from cube.statemachine.handlers.tasks import want

@@ -5,9 +5,14 @@ from __future__ import annotations
 import msgspec
 
 from cube.model import commands as c
-from cube.model.jointokens import JOIN_TOKENS_MAX, JOIN_USES_MAX, JoinTokenRecord, join_token_id
 from cube.model.outcome import Done, Outcome, Rejected, RejectReason
-from cube.model.trust import DESCRIPTION_CHARS_MAX, HASH_BYTES, SEALED_BYTES_MAX
+from cube.model.security.join_tokens import (
+    JOIN_TOKENS_MAX,
+    JOIN_USES_MAX,
+    JoinTokenRecord,
+    join_token_id,
+)
+from cube.model.security.trust import DESCRIPTION_CHARS_MAX, HASH_BYTES, SEALED_BYTES_MAX
 from cube.statemachine.actors import change_trust
 from cube.statemachine.draft import Draft
 from cube.statemachine.handlers.trust import LIFETIME_MS_MAX

@@ -11,7 +11,8 @@ from itertools import chain
 import msgspec
 
 from cube.model.cluster import Job, Node, in_mesh, port_key, published_keys
-from cube.model.network import (
+from cube.model.job import DriverName, GroupSpec, JobSpec, Protocol
+from cube.model.network.addressing import (
     NODE_NUMBER_MAX,
     SERVICE_NUMBER_MAX,
     TASK_NUMBER_MAX,
@@ -19,7 +20,6 @@ from cube.model.network import (
     first_service_number,
 )
 from cube.model.outcome import Rejected, RejectReason
-from cube.model.spec import DriverName, GroupSpec, JobSpec, Protocol
 from cube.statemachine.draft import Draft
 from cube.statemachine.handlers.apps import shown_job
 

@@ -6,8 +6,8 @@ import msgspec
 
 from cube.model.cluster import Node, port_key
 from cube.model.ids import TaskId
+from cube.model.job import DriverName, JobType
 from cube.model.lifecycle import TaskState
-from cube.model.spec import DriverName, JobType
 from cube.model.task import Task
 from cube.statemachine.draft import Draft
 

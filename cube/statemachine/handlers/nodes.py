@@ -7,13 +7,13 @@ import msgspec
 from cube.model import commands as c
 from cube.model.cluster import Node, NodeFacts
 from cube.model.ids import NodeId
+from cube.model.job import JobType
 from cube.model.launch import STATE_FACT
 from cube.model.leases import why_kept
 from cube.model.levels import CAREFUL_REMOVAL
 from cube.model.lifecycle import NodeStatus, TaskState
 from cube.model.outcome import Done, NodeRegistered, Outcome, Rejected, RejectReason
 from cube.model.restarts import AWAY_MS_MAX, AnnounceRestart
-from cube.model.spec import JobType
 from cube.model.task import Task
 from cube.statemachine.draft import Draft
 from cube.statemachine.handlers import levels, rotation

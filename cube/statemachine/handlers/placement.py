@@ -1,13 +1,13 @@
 """Accept or refuse one placement against the state as it is now: plans may be stale, this never is.
 
-The refusals' codes are those of cube.model.explain.Reason. Model: nomad/plan_apply.go evaluateNodePlan.
+The refusals' codes are those of cube.model.diagnostics.explain.Reason. Model: nomad/plan_apply.go evaluateNodePlan.
 """
 
 from __future__ import annotations
 
 from cube.model.cluster import Node, in_mesh, port_key
+from cube.model.job import GroupSpec
 from cube.model.resources import Resources
-from cube.model.spec import GroupSpec
 from cube.model.task import TaskPort
 from cube.statemachine.draft import Draft
 

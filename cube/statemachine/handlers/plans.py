@@ -7,6 +7,7 @@ import msgspec
 from cube.model import commands as c
 from cube.model.cluster import Job
 from cube.model.ids import NodeId, TaskId, TaskIds
+from cube.model.job import GroupSpec
 from cube.model.lifecycle import PARTITIONED, Desired, Health, TaskState
 from cube.model.outcome import (
     REFUSED_MAX,
@@ -17,7 +18,6 @@ from cube.model.outcome import (
     RejectReason,
 )
 from cube.model.reasons import StopReason
-from cube.model.spec import GroupSpec
 from cube.model.task import HistoryEntry, Task, TaskPort
 from cube.statemachine.draft import Draft
 from cube.statemachine.handlers import deployments, runs

@@ -5,14 +5,14 @@ from __future__ import annotations
 import msgspec
 
 from cube.model import commands as c
-from cube.model.certificates import ACCOUNT, ORDER
 from cube.model.cluster import Job
-from cube.model.ingress import INGRESS_JOB
+from cube.model.images.repository import split_own
 from cube.model.levels import OWNERSHIP
+from cube.model.network.certificates import ACCOUNT, ORDER
+from cube.model.network.ingress import INGRESS_JOB
 from cube.model.outcome import Rejected, RejectReason
 from cube.model.proxy_trust import RESERVED, is_operator, is_trusted, untrusted_image
-from cube.model.repository import split_own
-from cube.model.stored import CERT, StoredRef
+from cube.model.storage.stored_values import CERT, StoredRef
 from cube.statemachine.draft import Draft
 
 

@@ -11,8 +11,7 @@ from collections.abc import Collection
 import msgspec
 
 from cube.model import commands as c
-from cube.model.outcome import Done, Outcome, Rejected, RejectReason
-from cube.model.repository import (
+from cube.model.images.repository import (
     BLOB_DIGEST,
     BLOBS_IN_ALL_MAX,
     BLOBS_MAX,
@@ -29,6 +28,7 @@ from cube.model.repository import (
     is_repository,
     short,
 )
+from cube.model.outcome import Done, Outcome, Rejected, RejectReason
 from cube.statemachine.actors import announce
 from cube.statemachine.draft import Draft
 from cube.statemachine.handlers.apps import shown_job

@@ -1,4 +1,4 @@
-"""The cluster goes over to another CA and another cluster key (cube.model.rotation has the phases).
+"""The cluster goes over to another CA and another cluster key (cube.model.security.rotation has the phases).
 
 What each phase waits for is a function of the state, asked by the leader before it proposes the next one
 and here again: no phase begins while a registered node is behind.
@@ -11,20 +11,26 @@ from collections.abc import Callable, Iterable
 import msgspec
 
 from cube.model import commands as c
-from cube.model.certificates import ORDER
 from cube.model.cluster import ClusterState, Node, NodeFacts
 from cube.model.ids import NodeId
+from cube.model.network.certificates import ORDER
 from cube.model.outcome import Done, Outcome, Rejected, RejectReason
-from cube.model.rotation import CaRotation, ResealedValue, RotationPhase, sealed_with
-from cube.model.stored import FINGERPRINT_BYTES, Stored, StoredKind, StoredRef, StoredVersion
-from cube.model.stored import SEALED_BYTES_MAX as VALUE_SEALED_BYTES_MAX
-from cube.model.trust import (
+from cube.model.security.rotation import CaRotation, ResealedValue, RotationPhase, sealed_with
+from cube.model.security.trust import (
     DESCRIPTION_CHARS_MAX,
     PEM_CHARS_MAX,
     SEALED_BYTES_MAX,
     TOKEN_ID_CHARS,
     TrustState,
 )
+from cube.model.storage.stored_values import (
+    FINGERPRINT_BYTES,
+    Stored,
+    StoredKind,
+    StoredRef,
+    StoredVersion,
+)
+from cube.model.storage.stored_values import SEALED_BYTES_MAX as VALUE_SEALED_BYTES_MAX
 from cube.statemachine.actors import change_trust
 from cube.statemachine.draft import Draft
 

@@ -13,7 +13,7 @@ import msgspec
 
 from cube.model import commands as c
 from cube.model.cluster import MESSAGE_CHARS_MAX, Job, JobVersion
-from cube.model.cronrun import (
+from cube.model.cron_runs import (
     LATE_MS,
     RUNS_ACTIVE_MAX,
     RUNS_KEPT,
@@ -23,10 +23,10 @@ from cube.model.cronrun import (
     run_id,
 )
 from cube.model.ids import JobId
+from cube.model.job import JobSpec, JobType, Overlap
 from cube.model.lifecycle import Desired, TaskState, further
 from cube.model.outcome import Outcome, Rejected, RejectReason, RunStarted
 from cube.model.reasons import StopReason
-from cube.model.spec import JobSpec, JobType, Overlap
 from cube.model.units import format_duration, format_size
 from cube.statemachine import specs
 from cube.statemachine.draft import Draft

@@ -2,13 +2,13 @@
 
 from __future__ import annotations
 
-from cube.model.apps import NameKind
 from cube.model.cluster import Job
-from cube.model.ingress import SiteName, sites_of
+from cube.model.job import JobSpec
 from cube.model.levels import OWNERSHIP
+from cube.model.network.ingress import SiteName, sites_of
 from cube.model.outcome import Rejected, RejectReason
 from cube.model.proxy_trust import is_operator
-from cube.model.spec import JobSpec
+from cube.model.security.apps import NameKind
 from cube.statemachine.draft import Draft
 from cube.statemachine.handlers.apps import is_granted, shown_job
 from cube.statemachine.handlers.deployments import last_stable

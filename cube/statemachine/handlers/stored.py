@@ -10,13 +10,13 @@ from __future__ import annotations
 import msgspec
 
 from cube.model import commands as c
-from cube.model.apps import NameKind
 from cube.model.cluster import Job
 from cube.model.events import ConfigEvent, SecretEvent
+from cube.model.job import JobSpec, JobType
 from cube.model.levels import KEPT_DATA
 from cube.model.outcome import Done, Outcome, Rejected, RejectReason, StoredAccepted
-from cube.model.spec import JobSpec, JobType
-from cube.model.stored import (
+from cube.model.security.apps import NameKind
+from cube.model.storage.stored_values import (
     BY_HAND,
     FINGERPRINT_BYTES,
     FROM_FILES,

@@ -13,7 +13,7 @@ from cube.model import commands as c
 from cube.model.cluster import MESSAGE_CHARS_MAX
 from cube.model.events import ExecEvent
 from cube.model.ids import NodeId
-from cube.model.images import is_digest
+from cube.model.images.references import is_digest
 from cube.model.lifecycle import (
     ENDED,
     REVIVED,

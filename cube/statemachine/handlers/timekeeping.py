@@ -18,19 +18,19 @@ import immutables
 import msgspec
 
 from cube.model import commands as c
-from cube.model.certificates import Challenge, SiteCertificate
 from cube.model.cluster import TIME_OFF_MS, ClusterState, Job, JobVersion, Node
-from cube.model.cronrun import CronState, Run
+from cube.model.cron_runs import CronState, Run
 from cube.model.deployment import Deployment
-from cube.model.jointokens import JoinTokenRecord
+from cube.model.images.repository import PushedImage, Repository
+from cube.model.network.certificates import Challenge, SiteCertificate
 from cube.model.outcome import Done, Outcome, Rejected, RejectReason
-from cube.model.repository import PushedImage, Repository
-from cube.model.rotation import CaRotation
-from cube.model.stored import Stored, StoredVersion
+from cube.model.security.join_tokens import JoinTokenRecord
+from cube.model.security.rotation import CaRotation
+from cube.model.security.trust import TokenRecord, TrustState
+from cube.model.storage.stored_values import Stored, StoredVersion
+from cube.model.storage.volumes import Volume
 from cube.model.task import HistoryEntry, Task
-from cube.model.trust import TokenRecord, TrustState
 from cube.model.units import format_duration
-from cube.model.volumes import Volume
 from cube.statemachine.actors import announce
 from cube.statemachine.draft import Draft
 

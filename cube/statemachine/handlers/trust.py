@@ -6,9 +6,9 @@ import msgspec
 
 from cube.model import commands as c
 from cube.model.ids import NodeId
-from cube.model.jointokens import JoinTokenRecord
 from cube.model.outcome import Done, Outcome, Rejected, RejectReason
-from cube.model.trust import (
+from cube.model.security.join_tokens import JoinTokenRecord
+from cube.model.security.trust import (
     BACKDATE_MS,
     DESCRIPTION_CHARS_MAX,
     GOSSIP_KEYS_MAX,

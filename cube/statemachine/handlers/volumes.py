@@ -1,6 +1,6 @@
 """Volumes make their slots sticky: a slot's tasks go where its volumes are, or nowhere.
 
-The first task that is placed makes its node the volume's home. cube.model.volumes describes how the record
+The first task that is placed makes its node the volume's home. cube.model.storage.volumes describes how the record
 outlives the job and the node; below the level KEPT_DATA it is forgotten instead. The data is never touched.
 """
 
@@ -12,10 +12,17 @@ import msgspec
 
 from cube.model.cluster import Job, Node
 from cube.model.ids import NodeId
+from cube.model.job import GroupSpec, JobSpec
 from cube.model.levels import KEPT_DATA
 from cube.model.outcome import Done, Outcome, Rejected, RejectReason
-from cube.model.spec import GroupSpec, JobSpec
-from cube.model.volumes import RelocateVolume, Volume, records_of, retired_id, shared_by, volumes_of
+from cube.model.storage.volumes import (
+    RelocateVolume,
+    Volume,
+    records_of,
+    retired_id,
+    shared_by,
+    volumes_of,
+)
 from cube.statemachine.draft import Draft
 
 RETIRED_MAX = 10_000  # records in the cluster; beyond that the oldest are forgotten

@@ -19,8 +19,8 @@ from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 
 from cube.model.errors import BadPacket
 from cube.model.ids import ClusterId
-from cube.model.rotation import NodeKeyFacts, ca_id
-from cube.model.trust import (
+from cube.model.security.rotation import NodeKeyFacts, ca_id
+from cube.model.security.trust import (
     BORN_BEFORE_MS,
     CA_CERTIFICATE_DAYS,
     NODE_CERTIFICATE_MS,

@@ -8,8 +8,8 @@ from cryptography.exceptions import InvalidTag
 from cryptography.hazmat.primitives.ciphers.aead import AESGCM
 
 from cube.model.errors import BadPacket
-from cube.model.rotation import ENVELOPE_VERSION, KEY_ID_BYTES
-from cube.model.trust import key_id
+from cube.model.security.rotation import ENVELOPE_VERSION, KEY_ID_BYTES
+from cube.model.security.trust import key_id
 
 _KNOWN = (
     b"\x01",
@@ -21,7 +21,7 @@ TAG_BYTES = 16
 
 def seal_envelope(cluster_key: bytes, purpose: str, secret: bytes) -> bytes:
     """Only open_envelope() with the same key and purpose gets the secret back. Which key it was, the
-    envelope says (cube.model.rotation.sealed_with)."""
+    envelope says (cube.model.security.rotation.sealed_with)."""
     nonce = os.urandom(NONCE_BYTES)
     head = bytes((ENVELOPE_VERSION,)) + bytes.fromhex(key_id(cluster_key))
     return head + nonce + AESGCM(cluster_key).encrypt(nonce, secret, head + purpose.encode())

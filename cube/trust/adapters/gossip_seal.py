@@ -20,10 +20,10 @@ from cryptography.hazmat.primitives.ciphers.aead import AESGCM
 
 from cube.gossip.replay_filter import NUMBER_MAX, Bound, Numbering, ReplayFilter
 from cube.gossip.seal import SEAL_BYTES_MAX
-from cube.model import codec
+from cube.model.encoding import codec
 from cube.model.errors import BadPacket, Unavailable
 from cube.model.ids import ClusterId, NodeId
-from cube.model.trust import KEY_BYTES, key_id
+from cube.model.security.trust import KEY_BYTES, key_id
 from cube.ports.disk import Disk
 
 SEALED_VERSION = 2  # 1 had no keys

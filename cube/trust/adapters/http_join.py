@@ -8,9 +8,9 @@ import aiohttp
 import msgspec
 
 from cube.cluster.adapters.http_peers import read_body
-from cube.model.addresses import split_address
 from cube.model.errors import BadPacket, Unavailable
-from cube.model.trust import shared_envelope_key
+from cube.model.parsing.addresses import split_address
+from cube.model.security.trust import shared_envelope_key
 from cube.ports.cluster import BootstrapView
 from cube.ports.trust import EnrolGrant, EnrolRefusal, EnrolRequest, bootstrap_purpose
 from cube.trust.adapters.envelope import open_envelope

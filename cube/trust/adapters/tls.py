@@ -14,8 +14,8 @@ from typing import TypeVar
 
 from cube.model.errors import BadPacket, Unavailable
 from cube.model.ids import ClusterId, NodeId
-from cube.model.places import CA_FILE, NODE_CERTIFICATE_FILE, NODE_KEY_FILE
-from cube.model.trust import CertificateIdentity
+from cube.model.paths import CA_FILE, NODE_CERTIFICATE_FILE, NODE_KEY_FILE
+from cube.model.security.trust import CertificateIdentity
 from cube.tls import new_context
 from cube.trust.adapters.authority import read_peer
 

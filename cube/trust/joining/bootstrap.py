@@ -12,9 +12,9 @@ import msgspec
 from cube.model.commands import InitTrust
 from cube.model.errors import BadPacket
 from cube.model.ids import ClusterId, NodeId
-from cube.model.jointokens import JOIN_LIFETIME_MS
-from cube.model.places import OPERATOR_TOKEN_FILE
-from cube.model.trust import (
+from cube.model.paths import OPERATOR_TOKEN_FILE
+from cube.model.security.join_tokens import JOIN_LIFETIME_MS
+from cube.model.security.trust import (
     FIRST_OPERATOR,
     JOIN_SECRET_BYTES,
     KEY_BYTES,

@@ -13,11 +13,17 @@ import re
 from collections.abc import Callable, Sequence
 
 from cube.model.cluster import ClusterState
+from cube.model.diagnostics.log_throttle import LogThrottle
 from cube.model.errors import BadPacket, OutcomeUnknown, Unavailable
 from cube.model.ids import NodeId
-from cube.model.log_throttle import LogThrottle
-from cube.model.places import CA_FILE, NODE_CERTIFICATE_FILE, NODE_KEY_FILE
-from cube.model.trust import CertificateIdentity, JoinToken, NodeCertificate, NodeRole, secret_hash
+from cube.model.paths import CA_FILE, NODE_CERTIFICATE_FILE, NODE_KEY_FILE
+from cube.model.security.trust import (
+    CertificateIdentity,
+    JoinToken,
+    NodeCertificate,
+    NodeRole,
+    secret_hash,
+)
 from cube.ports.clock import Clock
 from cube.ports.disk import Disk
 from cube.ports.trust import (

@@ -12,7 +12,7 @@ import msgspec
 from cube.cluster.state_feed import States
 from cube.model.commands import Body, RemoveGossipKey, UseGossipKey
 from cube.model.errors import BadPacket, OutcomeUnknown, Unavailable
-from cube.model.trust import KEY_BYTES, GossipKey, NodeKeys, TrustState, key_id
+from cube.model.security.trust import KEY_BYTES, GossipKey, NodeKeys, TrustState, key_id
 from cube.ports.cluster import MemberView
 from cube.ports.disk import Disk
 

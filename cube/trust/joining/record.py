@@ -9,7 +9,7 @@ import msgspec
 
 from cube.model.errors import BadPacket
 from cube.model.ids import NodeId
-from cube.model.places import NODE_RECORD_FILE
+from cube.model.paths import NODE_RECORD_FILE
 from cube.ports.disk import Disk
 
 RECORD = NODE_RECORD_FILE

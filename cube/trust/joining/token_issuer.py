@@ -7,9 +7,9 @@ from collections.abc import Callable
 
 from cube.model.cluster import ClusterState
 from cube.model.commands import BeginCaRotation, InstallGossipKey
+from cube.model.encoding.saved_state import SavedHeader, signed
 from cube.model.errors import Unavailable
-from cube.model.savedstate import SavedHeader, signed
-from cube.model.trust import (
+from cube.model.security.trust import (
     JOIN_SECRET_BYTES,
     KEY_BYTES,
     TOKEN_ID_CHARS,

@@ -7,8 +7,8 @@ import errno
 import socket
 from collections.abc import Mapping
 
-from cube.model.network import RANGES
-from cube.model.spec import Protocol
+from cube.model.job import Protocol
+from cube.model.network.addressing import RANGES
 from cube.network.adapters.linux.dns_fallback import NAMES_PORT
 from cube.worker.adapters import port_users
 from cube.worker.adapters.host_ports import port_free

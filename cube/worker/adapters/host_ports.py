@@ -7,7 +7,7 @@ import socket
 
 from cube.host.descriptors import is_lack
 from cube.model.errors import DriverFailed
-from cube.model.spec import Protocol
+from cube.model.job import Protocol
 
 
 def port_free(host: str, port: int, protocol: Protocol) -> bool:

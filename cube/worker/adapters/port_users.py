@@ -9,7 +9,7 @@ import pwd
 from collections.abc import Iterator
 
 from cube.drivers.process.host import read_text
-from cube.model.spec import Protocol
+from cube.model.job import Protocol
 
 LOOKS_MAX = 100_000  # open files: a fifth of a second, and a host with more is told without a name
 NAME_CHARS_MAX = 100

@@ -6,9 +6,9 @@ from collections.abc import Sequence
 
 from cube.model.backoff import doubling_ms
 from cube.model.commands import TaskReport
+from cube.model.job import GroupSpec, JobType
 from cube.model.launch import Observation, RunState
 from cube.model.lifecycle import ENDED, Health, TaskState
-from cube.model.spec import GroupSpec, JobType
 from cube.model.task import Task
 from cube.worker.core.answers import look, on_running
 from cube.worker.core.health import adopted_checks, hears_image

@@ -7,10 +7,10 @@ import functools
 
 import msgspec
 
-from cube.model.checks import target_of
+from cube.model.diagnostics.checks import target_of
+from cube.model.job import CheckType
 from cube.model.lifecycle import PARTNER_CHANGED, TaskState
 from cube.model.reasons import TaskReason
-from cube.model.spec import CheckType
 from cube.worker.core.endings import (
     end_as_asked,
     fail_attempt,

@@ -1,6 +1,6 @@
 """What the answers to a task's instructions, and the results of its probes, make of it.
 
-On the first attempt, what only this node lacks (model.refusals.OF_NODE) makes a task `rejected`: another
+On the first attempt, what only this node lacks (model.diagnostics.refusals.OF_NODE) makes a task `rejected`: another
 node may do better. Everything else is an attempt that failed, and the restart policy decides.
 
 A preparation returns the image's digest. It is reported, and the attempt starts once the state has a
@@ -12,11 +12,11 @@ some 30 ms.
 from __future__ import annotations
 
 from cube.model.backoff import doubling_ms
+from cube.model.diagnostics.refusals import OF_NODE, PASSING
+from cube.model.job import OnCheckFailure
 from cube.model.launch import Observation, RunState
 from cube.model.lifecycle import ENDED, NO_FAILURES, UNHEALTHY, Health, TaskState
 from cube.model.reasons import IMAGE_CHECK, StopReason, TaskReason, restarted
-from cube.model.refusals import OF_NODE, PASSING
-from cube.model.spec import OnCheckFailure
 from cube.worker.core.advance import on_prepared
 from cube.worker.core.endings import cause_of, conclude, end_message, fail_attempt, finish, settle
 from cube.worker.core.health import (

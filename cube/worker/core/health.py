@@ -12,15 +12,15 @@ from __future__ import annotations
 
 import msgspec
 
-from cube.model.lifecycle import Health
-from cube.model.reasons import IMAGE_CHECK
-from cube.model.spec import (
+from cube.model.job import (
     CheckSpec,
     CheckType,
     GroupSpec,
     JobType,
     OnCheckFailure,
 )
+from cube.model.lifecycle import Health
+from cube.model.reasons import IMAGE_CHECK
 
 BY_ENGINE = -1  # CheckState.token of the image's own check, which is not for us to make
 

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import msgspec
 
+from cube.model.job import GroupSpec, JobType
 from cube.model.launch import Observation
-from cube.model.spec import GroupSpec, JobType
 from cube.model.task import Task
 
 

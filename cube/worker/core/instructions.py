@@ -7,8 +7,8 @@ import msgspec
 
 from cube.model.commands import TaskReport
 from cube.model.ids import TaskId
+from cube.model.job import CheckSpec
 from cube.model.launch import Launch
-from cube.model.spec import CheckSpec
 
 
 class Recover(msgspec.Struct, frozen=True):

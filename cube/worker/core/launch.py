@@ -8,9 +8,8 @@ from types import MappingProxyType
 import msgspec
 
 from cube.jobfile.stored import DIRECTORY, VARIABLE
-from cube.model.addresses import join_address
-from cube.model.apps import NODE_IMAGES, App, NameKind, owner_of
 from cube.model.ids import ClusterId, NodeId
+from cube.model.job import DockerOptions, DriverName, GroupSpec, MountType, SecretRef
 from cube.model.launch import (
     Launch,
     LaunchFile,
@@ -19,9 +18,10 @@ from cube.model.launch import (
     LaunchPort,
     LaunchValue,
 )
-from cube.model.network import DOMAIN
-from cube.model.spec import DockerOptions, DriverName, GroupSpec, MountType, SecretRef
-from cube.model.stored import KIND_OF_MOUNT, StoredKind, StoredRef, refs_in_tasks
+from cube.model.network.addressing import DOMAIN
+from cube.model.parsing.addresses import join_address
+from cube.model.security.apps import NODE_IMAGES, App, NameKind, owner_of
+from cube.model.storage.stored_values import KIND_OF_MOUNT, StoredKind, StoredRef, refs_in_tasks
 from cube.model.task import Task
 
 EVERYWHERE = ("0.0.0.0", "::")

@@ -9,9 +9,9 @@ import msgspec
 
 from cube.model.commands import TaskReport
 from cube.model.ids import TaskId
+from cube.model.job import GroupSpec, JobType
 from cube.model.lifecycle import Desired, Health, TaskState
 from cube.model.reasons import IMAGE_CHECK
-from cube.model.spec import GroupSpec, JobType
 from cube.model.task import Task
 from cube.worker.core.health import CheckState
 from cube.worker.core.kills import Kills

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 
-from cube.model.spec import JobType
+from cube.model.job import JobType
 from cube.worker.core.local_task import LocalTask, Phase
 
 

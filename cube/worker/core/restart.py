@@ -12,8 +12,8 @@ import msgspec
 
 from cube.model.backoff import doubling_ms
 from cube.model.ids import TaskId
+from cube.model.job import JobType, RestartCondition, RestartPolicy
 from cube.model.lifecycle import NO_FAILURES, TaskState
-from cube.model.spec import JobType, RestartCondition, RestartPolicy
 from cube.model.task import Task
 
 JITTER_PART = 10  # restarts are spread over up to a tenth of their delay: no herd after an outage

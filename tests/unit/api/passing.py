@@ -11,7 +11,7 @@ from multidict import CIMultiDictProxy
 from cube.api.auth import FORWARDED, Access
 from cube.model import commands as c
 from cube.model.ids import ClusterId, NodeId
-from cube.model.trust import CertificateIdentity, NodeRole, TokenRole, secret_hash
+from cube.model.security.trust import CertificateIdentity, NodeRole, TokenRole, secret_hash
 from cube.trust.adapters.tickets import Ed25519Tickets, token_key
 from tests.unit.api.test_api_auth import IDS, SECRET
 

@@ -17,13 +17,13 @@ from cube.api.auth import Access
 from cube.api.openapi.document import EXAMPLES, described, name_of
 from cube.api.routes import ROUTES
 from cube.model import commands as c
-from cube.model.explain import Explanation, ExplanationKind, NodeExplanation, Reason
+from cube.model.diagnostics.explain import Explanation, ExplanationKind, NodeExplanation, Reason
+from cube.model.diagnostics.node_gc import Cleaned, DiskRoom, ImageVerdict, OutputVerdict, Waste
 from cube.model.ids import TaskId
+from cube.model.images.repository import Blob, PushedImage
 from cube.model.launch import LogChunk
 from cube.model.lifecycle import Health, NodeStatus, TaskState
-from cube.model.node_gc import Cleaned, DiskRoom, ImageVerdict, OutputVerdict, Waste
-from cube.model.repository import Blob, PushedImage
-from cube.model.trust import TokenRole
+from cube.model.security.trust import TokenRole
 from cube.ports.log import Progress
 from tests.builders import START_MS, TERM, World, job_spec, node_facts
 from tests.fakes.served import Served, served

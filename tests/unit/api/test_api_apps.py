@@ -8,8 +8,8 @@ from cube.api.app_scope import APP_ROUTES
 from cube.api.auth import Access, Role
 from cube.api.routes import ROUTES
 from cube.model import commands as c
-from cube.model.apps import AppAction, ChangeApp
-from cube.model.trust import TokenRole, secret_hash
+from cube.model.security.apps import AppAction, ChangeApp
+from cube.model.security.trust import TokenRole, secret_hash
 from tests.builders import job_spec
 from tests.fakes.served import served
 from tests.unit.api.test_api_auth import SECRET, bearer

@@ -19,7 +19,7 @@ from cube.model.errors import BadPacket
 from cube.model.ids import ClusterId, NodeId
 from cube.model.lifecycle import NodeStatus
 from cube.model.outcome import Done
-from cube.model.trust import (
+from cube.model.security.trust import (
     ApiToken,
     CertificateIdentity,
     NodeRole,

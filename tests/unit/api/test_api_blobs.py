@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 
 from cube.model.errors import Unavailable
-from cube.model.repository import Blob
+from cube.model.images.repository import Blob
 from cube.ports.blobs import PIECE_BYTES
 from tests.contract.blob_cases import ABSENT, noise
 from tests.fakes.blob_world import blob_world

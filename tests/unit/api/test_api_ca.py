@@ -19,9 +19,9 @@ from cube.client.credentials import Credentials
 from cube.model import commands as c
 from cube.model.ids import ClusterId
 from cube.model.levels import OWNERSHIP
-from cube.model.places import CA_FILE, NODE_RECORD_FILE, OPERATOR_TOKEN_FILE
-from cube.model.rotation import ca_id
-from cube.model.trust import FIRST_OPERATOR, TokenRole, parse_api_token
+from cube.model.paths import CA_FILE, NODE_RECORD_FILE, OPERATOR_TOKEN_FILE
+from cube.model.security.rotation import ca_id
+from cube.model.security.trust import FIRST_OPERATOR, TokenRole, parse_api_token
 from cube.trust.adapters.authority import X509Certificates
 from cube.trust.adapters.envelope import seal_envelope
 from cube.trust.joining.certificates import CA_KEY_PURPOSE

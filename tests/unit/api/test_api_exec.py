@@ -16,7 +16,7 @@ from cube.api.errors import problem_in_short
 from cube.model import commands as c
 from cube.model.errors import DriverFailed
 from cube.model.lifecycle import NodeStatus, TaskState
-from cube.model.trust import TokenRole
+from cube.model.security.trust import TokenRole
 from tests.builders import TERM, World, job_spec
 from tests.fakes.served import SETTINGS, Served, served
 from tests.fakes.sessions import PIECE_BYTES, WAITING_MAX

@@ -9,10 +9,10 @@ from typing import Any
 import msgspec
 
 from cube.model import commands as c
+from cube.model.diagnostics.node_gc import Cleaned, DiskRoom, ImageVerdict, OutputVerdict, Waste
 from cube.model.ids import TaskId
 from cube.model.launch import DISK_FACT, DISK_SHORT, DriverInfo
 from cube.model.lifecycle import NodeStatus
-from cube.model.node_gc import Cleaned, DiskRoom, ImageVerdict, OutputVerdict, Waste
 from tests.builders import TERM
 from tests.command_line import cube
 from tests.fakes.served import read, served

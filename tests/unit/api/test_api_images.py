@@ -8,10 +8,10 @@ import pytest
 
 from cube.jobfile.render import render
 from cube.model import commands as c
+from cube.model.images.repository import Blob, PushedImage
 from cube.model.lifecycle import NodeStatus, TaskState
 from cube.model.outcome import Done, StoredAccepted
-from cube.model.repository import Blob, PushedImage
-from cube.model.stored import StoredKind
+from cube.model.storage.stored_values import StoredKind
 from tests.builders import TERM, Machine, World, job_spec
 from tests.fakes.served import Served, read, served
 

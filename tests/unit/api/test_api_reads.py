@@ -10,8 +10,8 @@ import pytest
 
 from cube.api.render import raft_view
 from cube.model import commands as c
+from cube.model.diagnostics.explain import Explanation, ExplanationKind, NodeExplanation, Reason
 from cube.model.errors import Unavailable
-from cube.model.explain import Explanation, ExplanationKind, NodeExplanation, Reason
 from cube.model.ids import NodeId
 from cube.model.lifecycle import Health, NodeStatus, TaskState
 from cube.ports.log import Progress

@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import Any
 
 from cube.model import commands as c
-from cube.model.spec import Overlap, PortSpec, ReschedulePolicy
+from cube.model.job import Overlap, PortSpec, ReschedulePolicy
 from tests.builders import job_spec
 from tests.fakes.cron_cluster import HOUR_MS, MINUTE_MS, Crontab, nightly
 from tests.fakes.served import read, served

@@ -3,8 +3,7 @@
 from __future__ import annotations
 
 from cube.api.handlers.raft_snapshot import SAVES_MAX
-from cube.model.errors import Unavailable
-from cube.model.savedstate import (
+from cube.model.encoding.saved_state import (
     PREFIX_BYTES,
     DigestOf,
     SavedHeader,
@@ -12,6 +11,7 @@ from cube.model.savedstate import (
     decode_head,
     head_bytes,
 )
+from cube.model.errors import Unavailable
 from cube.statemachine import snapshot
 from tests.builders import START_MS, World, job_spec
 from tests.fakes.served import Served, served

@@ -8,7 +8,7 @@ import pytest
 
 from cube.api.sign_in_codes import CODE_MS, CODES_MAX, SignInCodes
 from cube.model import commands as c
-from cube.model.trust import TokenRole
+from cube.model.security.trust import TokenRole
 from tests.fakes.served import Served, served
 from tests.unit.api.passing import create_token, passed_on_access
 from tests.unit.api.test_api_auth import IDS, bearer

@@ -10,7 +10,7 @@ import pytest
 
 from cube.api.auth import Role
 from cube.api.routes import ROUTES
-from cube.model.stored import CONFIG_BYTES_MAX, SECRET_BYTES_MAX
+from cube.model.storage.stored_values import CONFIG_BYTES_MAX, SECRET_BYTES_MAX
 from tests.fakes.served import Served, served
 
 BYTES = "application/octet-stream"

@@ -14,10 +14,10 @@ import pytest
 from cube.api.auth import Access
 from cube.cli.commands.top import Row, sorted_rows
 from cube.model.errors import DriverFailed
-from cube.model.ingress import INGRESS_JOB
 from cube.model.launch import TaskStats
 from cube.model.lifecycle import TaskState
-from cube.model.trust import TokenRole
+from cube.model.network.ingress import INGRESS_JOB
+from cube.model.security.trust import TokenRole
 from cube.ports.cluster import PastStats
 from tests.builders import World, job_spec
 from tests.command_line import cube

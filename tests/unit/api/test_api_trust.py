@@ -10,9 +10,9 @@ import pytest
 from cube.api.auth import CallerKind, identify
 from cube.model import commands as c
 from cube.model.ids import ClusterId, NodeId
-from cube.model.jointokens import join_token_id
 from cube.model.outcome import Done
-from cube.model.trust import (
+from cube.model.security.join_tokens import join_token_id
+from cube.model.security.trust import (
     TokenRole,
     key_id,
     parse_api_token,

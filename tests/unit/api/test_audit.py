@@ -14,12 +14,12 @@ from cube.api.auth import FORWARDED
 from cube.api.call import Kind
 from cube.api.routes import ROUTES
 from cube.model import commands as c
-from cube.model.audit import AuditNote
 from cube.model.errors import OutcomeUnknown, Unavailable
 from cube.model.events import AuditEvent
 from cube.model.ids import CommandId
 from cube.model.outcome import Rejected, RejectReason
-from cube.model.trust import TokenRole
+from cube.model.security.audit import AuditNote
+from cube.model.security.trust import TokenRole
 from cube.ports.cluster import Proposed
 from cube.statemachine.apply import apply
 from tests.builders import Machine, World, job_spec

@@ -12,10 +12,10 @@ import pytest
 from cube.api.errors import Problem
 from cube.api.fair_queue import FairQueue
 from cube.manager.dry_run import Foreseeable
-from cube.model import treetext
 from cube.model.cluster import ClusterState
-from cube.model.dryrun import DryRun
+from cube.model.diagnostics.dry_run import DryRun
 from cube.model.errors import BadConfig
+from cube.model.parsing import tree_text
 from tests.fakes.cluster import FakeCluster
 from tests.fakes.served import read, served
 from tests.hostile import JSON, TEXTS, TOML, YAML
@@ -51,13 +51,13 @@ async def test_the_loop_goes_on_while_a_text_is_read(
     if path == "/tasks" and kind != JSON:
         return
     ticker = Ticker()
-    decoded = treetext.decoded
+    decoded = tree_text.decoded
 
     def slow(data: bytes) -> str:  # what each reader begins with
         ticker.wait()
         return decoded(data)
 
-    monkeypatch.setattr("cube.model.treetext.decoded", slow)
+    monkeypatch.setattr("cube.model.parsing.tree_text.decoded", slow)
     monkeypatch.setattr("cube.compose.yamltext.decoded", slow)
     async with served() as api:
         if path == "/tasks":
@@ -141,13 +141,13 @@ async def test_hostile_texts_are_answered(name: str) -> None:
 )
 def test_what_would_take_long_is_refused_before_it_is_read(text: str, words: str) -> None:
     with pytest.raises(BadConfig, match=words):
-        treetext.toml_tree(text.encode())
+        tree_text.toml_tree(text.encode())
 
 
 STRUCTURE: list[tuple[str, Callable[[], object], object]] = [
-    ("dots in quotes", lambda: treetext.toml_tree(b'a = "' + b"." * 30_000 + b'"'), {"a": "." * 30_000}),
-    ("quotes in quotes", lambda: treetext.toml_tree(b'a = """x""y\\"""""'), {"a": 'x""y"""'[:-1]}),
-    ("five quotes", lambda: treetext.toml_tree(b"a = '''x'''''\nb = 1"), {"a": "x''", "b": 1}),
+    ("dots in quotes", lambda: tree_text.toml_tree(b'a = "' + b"." * 30_000 + b'"'), {"a": "." * 30_000}),
+    ("quotes in quotes", lambda: tree_text.toml_tree(b'a = """x""y\\"""""'), {"a": 'x""y"""'[:-1]}),
+    ("five quotes", lambda: tree_text.toml_tree(b"a = '''x'''''\nb = 1"), {"a": "x''", "b": 1}),
 ]  # fmt: skip
 
 

@@ -14,11 +14,11 @@ from cube.api.figures import FIGURES
 from cube.api.handlers.metrics import EXPLAINED_MAX, PENDING_REASONS
 from cube.api.measures import Election, Measures
 from cube.model import commands as c
-from cube.model.certificates import CertificateStage, SiteCertificate
+from cube.model.diagnostics.explain import Explanation, ExplanationKind, NodeExplanation, Reason
 from cube.model.errors import DriverFailed
-from cube.model.explain import Explanation, ExplanationKind, NodeExplanation, Reason
 from cube.model.lifecycle import Health, NodeStatus, TaskState
-from cube.model.stored import StoredKind
+from cube.model.network.certificates import CertificateStage, SiteCertificate
+from cube.model.storage.stored_values import StoredKind
 from tests.builders import START_MS, TERM, World, job_spec
 from tests.fakes.served import Served, served
 

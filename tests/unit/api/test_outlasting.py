@@ -14,7 +14,7 @@ from aiohttp import ClientPayloadError, ClientResponse
 from cube.api.handlers import raft_snapshot
 from cube.model import commands as c
 from cube.model.launch import LogChunk
-from cube.model.trust import TokenRole
+from cube.model.security.trust import TokenRole
 from tests.builders import START_MS, Machine, job_spec
 from tests.fakes.served import SETTINGS, Served, served
 from tests.unit.api.passing import create_token, passed_on_access

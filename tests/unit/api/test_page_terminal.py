@@ -10,7 +10,7 @@ from typing import Any
 import pytest
 from aiohttp import WSServerHandshakeError
 
-from cube.model.trust import TokenRole
+from cube.model.security.trust import TokenRole
 from tests.builders import World, job_spec
 from tests.fakes.served import Served, served
 from tests.unit.api.passing import create_token, passed_on_access

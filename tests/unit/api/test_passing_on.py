@@ -16,8 +16,8 @@ from cube.model import commands as c
 from cube.model.errors import Unavailable
 from cube.model.ids import NodeId
 from cube.model.lifecycle import NodeStatus
+from cube.model.security.trust import TokenRole, secret_hash
 from cube.model.sessions import ExecCaller
-from cube.model.trust import TokenRole, secret_hash
 from cube.trust.adapters.tickets import Ed25519Tickets, token_key
 from tests.builders import TERM, World, job_spec
 from tests.fakes.served import Served, served

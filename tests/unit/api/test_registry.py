@@ -25,9 +25,9 @@ from cube.api.shares import Lane
 from cube.client.registry import may_pass
 from cube.model import commands as c
 from cube.model.errors import Unavailable
-from cube.model.manifests import DOCKER_IMAGE, MANIFEST_BYTES_MAX
-from cube.model.repository import digest_of
-from cube.model.trust import TokenRole
+from cube.model.images.manifests import DOCKER_IMAGE, MANIFEST_BYTES_MAX
+from cube.model.images.repository import digest_of
+from cube.model.security.trust import TokenRole
 from cube.ports.blob_parts import DiskFailed
 from cube.ports.blobs import PIECE_BYTES, FoundBlob, Secured
 from tests.fakes.blobs import FakeBlobs

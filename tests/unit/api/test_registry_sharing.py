@@ -5,9 +5,9 @@ from __future__ import annotations
 from aiohttp.test_utils import TestClient
 
 from cube.api.app import make_local_app
-from cube.model.manifests import OCI_IMAGE
-from cube.model.repository import digest_of
-from cube.model.sharing import Fetched, FetchRequest
+from cube.model.images.manifests import OCI_IMAGE
+from cube.model.images.repository import digest_of
+from cube.model.images.sharing import Fetched, FetchRequest
 from tests.fakes.blobs import FakeBlobs
 from tests.fakes.served import PlainServer, served
 

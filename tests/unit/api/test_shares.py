@@ -9,7 +9,7 @@ import msgspec
 import pytest
 
 from cube.api.shares import Lane, Shares
-from cube.model.trust import TokenRole
+from cube.model.security.trust import TokenRole
 from tests.builders import World, job_spec
 from tests.fakes.served import SETTINGS, Served, served
 from tests.unit.api.passing import create_token, passed_on_access

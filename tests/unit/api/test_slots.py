@@ -8,8 +8,8 @@ import pytest
 
 from cube.api.slots import JobSlots, SlotsOfJobs, Unplaced, slots_of_job
 from cube.model import commands as c
+from cube.model.job import JobSpec
 from cube.model.lifecycle import Health, NodeStatus, TaskState
-from cube.model.spec import JobSpec
 from cube.model.task import Task
 from cube.model.views.jobs import GroupCounts
 from tests.builders import TERM, World, job_spec, node_facts

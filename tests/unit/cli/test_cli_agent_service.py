@@ -20,7 +20,7 @@ from cube.cli.install.ownership import check_data_directory
 from cube.cli.install.unit_file import UnitSettings, unit
 from cube.config import build
 from cube.model.ids import ClusterId
-from cube.model.trust import JoinToken, format_join_token
+from cube.model.security.trust import JoinToken, format_join_token
 from cube.trust.adapters.authority import X509Certificates
 from cube.trust.adapters.authority import fingerprint as fingerprint_of
 from tests.command_line import Typed

@@ -11,10 +11,10 @@ from aiohttp.test_utils import TestClient, TestServer
 from cube.api.app import make_local_app
 from cube.api.auth import Access
 from cube.model import commands as c
-from cube.model.apps import AppAction, ChangeApp
-from cube.model.manifests import OCI_IMAGE
-from cube.model.stored import StoredKind
-from cube.model.trust import ApiToken, TokenRole, format_api_token, secret_hash
+from cube.model.images.manifests import OCI_IMAGE
+from cube.model.security.apps import AppAction, ChangeApp
+from cube.model.security.trust import ApiToken, TokenRole, format_api_token, secret_hash
+from cube.model.storage.stored_values import StoredKind
 from tests.builders import job_spec
 from tests.command_line import Done, cube
 from tests.fakes.blobs import FakeBlobs

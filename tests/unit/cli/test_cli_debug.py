@@ -13,7 +13,7 @@ import pytest
 from cube.cli.commands.debug_redaction import HIDDEN, Redactor, without_output
 from cube.jobfile.read import parse_toml
 from cube.jobfile.render import render
-from cube.model.trust import ApiToken, JoinToken, format_api_token, format_join_token
+from cube.model.security.trust import ApiToken, JoinToken, format_api_token, format_join_token
 from cube.ports.diagnosis import Diagnosis
 from tests.builders import job_spec
 from tests.command_line import cube

@@ -13,9 +13,9 @@ from cube.cli.files.compose import in_its_words
 from cube.cli.job_state import rollout_of
 from cube.cli.waiting import rollout
 from cube.cli.waiting.rollout import Watch
+from cube.model.diagnostics.wording import reworded
 from cube.model.views.jobs import DeploymentGroupView, DeploymentView, GroupCounts, JobView
 from cube.model.views.tasks import TaskView
-from cube.model.wording import reworded
 from tests.fakes.clock import FakeTime
 
 JOB = JobView(

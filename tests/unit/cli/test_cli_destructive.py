@@ -23,7 +23,7 @@ from cube.client.contexts import Context, Contexts
 from cube.model import commands as c
 from cube.model.ids import ClusterId
 from cube.model.lifecycle import NodeStatus
-from cube.model.trust import TokenRole
+from cube.model.security.trust import TokenRole
 from cube.trust.adapters.authority import X509Certificates
 from cube.trust.adapters.envelope import seal_envelope
 from cube.trust.joining.keyring import first_gossip_key

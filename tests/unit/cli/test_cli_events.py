@@ -11,8 +11,8 @@ from pathlib import Path
 from cube.model import commands as c
 from cube.model.ids import JobId
 from cube.model.outcome import Rejected
-from cube.model.stored import StoredKind
-from cube.model.trust import TokenRole
+from cube.model.security.trust import TokenRole
+from cube.model.storage.stored_values import StoredKind
 from tests.builders import START_MS, job_spec
 from tests.command_line import cube
 from tests.fakes.served import served

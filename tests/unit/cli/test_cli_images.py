@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from cube.model import commands as c
-from cube.model.repository import Blob, PushedImage
+from cube.model.images.repository import Blob, PushedImage
 from tests.builders import Machine, World, job_spec
 from tests.command_line import cube
 from tests.fakes.served import Served, served

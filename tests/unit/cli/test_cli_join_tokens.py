@@ -17,7 +17,13 @@ from cube.api.auth import Access
 from cube.model import commands as c
 from cube.model.ids import ClusterId
 from cube.model.outcome import Done
-from cube.model.trust import ApiToken, TokenRecord, TokenRole, format_api_token, secret_hash
+from cube.model.security.trust import (
+    ApiToken,
+    TokenRecord,
+    TokenRole,
+    format_api_token,
+    secret_hash,
+)
 from cube.trust.adapters.authority import X509Certificates
 from cube.trust.adapters.envelope import seal_envelope
 from cube.trust.adapters.tickets import token_key

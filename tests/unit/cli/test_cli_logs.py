@@ -18,7 +18,7 @@ from cube.cli.commands.logs_merge import WAITING_LINES_MAX, Line, Merge
 from cube.model import commands as c
 from cube.model.launch import LogChunk
 from cube.model.lifecycle import TaskState
-from cube.model.trust import TokenRole
+from cube.model.security.trust import TokenRole
 from tests import command_line
 from tests.builders import START_MS, job_spec
 from tests.fakes.served import Served, served

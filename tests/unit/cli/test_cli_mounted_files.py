@@ -7,7 +7,7 @@ from pathlib import Path
 
 from cube.cli.files.mounted_files import ENTRIES_MAX, files_at
 from cube.compose.hostpaths import FILES_MAX
-from cube.model.stored import CONFIG_BYTES_MAX
+from cube.model.storage.stored_values import CONFIG_BYTES_MAX
 
 
 def test_files_directories_and_what_is_neither(tmp_path: Path) -> None:

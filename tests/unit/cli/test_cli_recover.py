@@ -17,9 +17,9 @@ from cube.agent.recovery import replayed
 from cube.agent.restoring import read_keys
 from cube.agent.whereabouts import read_home
 from cube.model import commands as c
-from cube.model.codec import encode_command
+from cube.model.encoding.codec import encode_command
 from cube.model.ids import CommandId
-from cube.model.stored import StoredKind
+from cube.model.storage.stored_values import StoredKind
 from cube.raft.commands import stamped, unstamped
 from cube.raft.offline import read_contents
 from cube.raft.storage.journal import FileJournal

@@ -19,13 +19,13 @@ from cube.api.handlers.raft_snapshot import encoded
 from cube.cli.install.systemd import start_command
 from cube.model import commands as c
 from cube.model.cluster import ClusterState
+from cube.model.encoding.saved_state import encode_head, signed
 from cube.model.errors import TooOld
 from cube.model.ids import ClusterId, JobId
 from cube.model.levels import LEVEL
-from cube.model.savedstate import encode_head, signed
-from cube.model.stored import StoredKind
-from cube.model.trust import NodeKeys, TokenRole, parse_api_token, secret_matches
-from cube.model.volumeclaims import all_volumes
+from cube.model.security.trust import NodeKeys, TokenRole, parse_api_token, secret_matches
+from cube.model.storage.stored_values import StoredKind
+from cube.model.volume_claims import all_volumes
 from cube.raft.offline import read_contents
 from cube.statemachine.snapshot import digest
 from cube.trust.adapters.authority import X509Certificates

@@ -11,7 +11,7 @@ from pathlib import Path
 
 import pytest
 
-from cube.model.stored import SECRET_BYTES_MAX
+from cube.model.storage.stored_values import SECRET_BYTES_MAX
 from tests.command_line import cube
 from tests.fakes.served import Served, served
 

@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 
 from cube.cli.commands.ui import FRAGMENT, find_browser, open_browser
-from cube.model.trust import TokenRole
+from cube.model.security.trust import TokenRole
 from tests.command_line import cube
 from tests.e2e.harness import wait_for
 from tests.fakes.served import served

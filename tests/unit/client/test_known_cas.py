@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 
 from cube.client.known_cas import follow
-from cube.model.rotation import ca_id
+from cube.model.security.rotation import ca_id
 
 
 def pem(text: str) -> str:

@@ -15,8 +15,8 @@ from cube.compose.placed import placed, plain
 from cube.compose.project import Composed, FilesWanted, parse_compose, parse_project
 from cube.compose.surroundings import Surroundings
 from cube.model.errors import BadConfig
-from cube.model.spec import GroupSpec
-from cube.model.treeread import Errors
+from cube.model.job import GroupSpec
+from cube.model.parsing.tree_reader import Errors
 
 
 def around(

@@ -10,8 +10,8 @@ import pytest
 from cube.compose.hostpaths import FILES_MAX
 from cube.compose.project import API, Composed
 from cube.compose.surroundings import LocalFile, LocalFiles
-from cube.model.spec import MountType
-from cube.model.stored import CONFIG_BYTES_MAX, SECRET_BYTES_MAX
+from cube.model.job import MountType
+from cube.model.storage.stored_values import CONFIG_BYTES_MAX, SECRET_BYTES_MAX
 from tests.unit.compose.composing import around, composed, errors
 
 HERE = around()

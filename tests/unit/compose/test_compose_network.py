@@ -4,7 +4,7 @@ from typing import Any
 
 import pytest
 
-from cube.model.spec import GroupSpec, PortSpec, Protocol
+from cube.model.job import GroupSpec, PortSpec, Protocol
 from tests.unit.compose.composing import composed, errors, service
 
 WEB: dict[str, Any] = {"image": "nginx", "mem_limit": "64m"}

@@ -6,7 +6,7 @@ from typing import Any
 
 import pytest
 
-from cube.model.warnings import warnings
+from cube.model.diagnostics.warnings import warnings
 from tests.unit.compose.composing import composed, service, service_errors
 
 

@@ -4,7 +4,7 @@ from typing import Any
 
 import pytest
 
-from cube.model.spec import CheckType, DriverName, JobType, RestartCondition
+from cube.model.job import CheckType, DriverName, JobType, RestartCondition
 from tests.unit.compose.composing import composed, errors, service, service_errors
 
 WEB: dict[str, Any] = {"image": "nginx", "mem_limit": "64m"}

@@ -12,7 +12,7 @@ from cube.compose.extends import CHAIN_MAX
 from cube.compose.project import API, FILES_MAX, FilesWanted, parse_project
 from cube.compose.yamltext import NODES_MAX
 from cube.model.errors import BadConfig
-from cube.model.spec import GroupSpec
+from cube.model.job import GroupSpec
 from tests.unit.compose.composing import around, composed, errors, read, read_errors
 
 MAIN = "compose.yaml"

@@ -5,8 +5,8 @@ from typing import Any
 import pytest
 
 from cube.compose.notes import LINES_MAX, Note, Weight, in_short
-from cube.model.allowed import asks
-from cube.model.spec import DockerOptions, MountSpec, MountType, RestartCondition
+from cube.model.job import DockerOptions, MountSpec, MountType, RestartCondition
+from cube.model.security.privileges import asks
 from tests.unit.compose.composing import composed, service, service_errors
 
 

@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 
 from cube.compose.project import API
-from cube.model.stored import CONFIG_BYTES_MAX
+from cube.model.storage.stored_values import CONFIG_BYTES_MAX
 from tests.unit.compose.composing import around, composed, errors, read, read_errors
 
 FILES = {"a.txt": "one", "b.txt": "two", "empty": "", "long": "x" * (CONFIG_BYTES_MAX + 1)}

@@ -9,7 +9,7 @@ from cube.compose.dotenv import FILE_BYTES_MAX, read_dotenv
 from cube.compose.interpolate import CHARS_MAX, VALUE_CHARS_MAX, Interpolation
 from cube.compose.project import API, Composed, FilesWanted, parse_compose
 from cube.compose.surroundings import Surroundings
-from cube.model.treeread import Errors
+from cube.model.parsing.tree_reader import Errors
 from tests.unit.compose.composing import around, composed, errors, extended, service
 
 VARIABLES = {"A": "a", "EMPTY": "", "_x1": "under", "LONG": "x" * 1000}

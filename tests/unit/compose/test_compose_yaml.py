@@ -7,7 +7,7 @@ import pytest
 from cube.compose import yamltext
 from cube.compose.yamltext import DEPTH_MAX, NODES_MAX, yaml_tree
 from cube.model.errors import BadConfig
-from cube.model.treetext import TEXT_BYTES_MAX
+from cube.model.parsing.tree_text import TEXT_BYTES_MAX
 from tests.unit.compose.composing import composed, errors
 
 

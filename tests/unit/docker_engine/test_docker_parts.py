@@ -20,12 +20,12 @@ from cube.drivers.docker.health import listed_health
 from cube.drivers.docker.labels import Marks, network_names, observe, time_ns
 from cube.drivers.docker.networks import routes, subnets
 from cube.drivers.docker.request import check_allowed, container_config
-from cube.model.allowed import ALLOW_WORDS, asks
 from cube.model.errors import DriverFailed
 from cube.model.ids import ClusterId, NodeId, TaskId
+from cube.model.job import DockerOptions, MountSpec, MountType, Protocol
 from cube.model.launch import Launch, LaunchNetwork, LaunchPort, Observation, RunState
 from cube.model.lifecycle import Health
-from cube.model.spec import DockerOptions, MountSpec, MountType, Protocol
+from cube.model.security.privileges import ALLOW_WORDS, asks
 
 MARKS = Marks(ClusterId("c"), NodeId("n"), "boot-1")
 TASK = TaskId("00ff")

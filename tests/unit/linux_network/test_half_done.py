@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from cube.host.file_disk import FileDisk
-from cube.model.network import RANGES, Transport
+from cube.model.network.addressing import RANGES, Transport
 from cube.network.adapters.linux import network
 from cube.network.adapters.linux.links import Seen
 from cube.network.adapters.linux.names import Names

@@ -10,7 +10,7 @@ import msgspec
 import pytest
 
 from cube.model.ids import JobId, NodeId, TaskId
-from cube.model.network import NODE_NUMBER_MAX, Transport
+from cube.model.network.addressing import NODE_NUMBER_MAX, Transport
 from cube.network.adapters.linux import links, rules, wg
 from cube.network.adapters.linux.ip_output import seen
 from cube.network.adapters.linux.links import Seen

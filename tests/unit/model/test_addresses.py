@@ -6,7 +6,7 @@ import hypothesis.strategies as st
 import pytest
 from hypothesis import given
 
-from cube.model.addresses import join_address, split_address
+from cube.model.parsing.addresses import join_address, split_address
 
 
 @pytest.mark.parametrize(

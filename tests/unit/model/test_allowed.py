@@ -4,7 +4,13 @@ from __future__ import annotations
 
 import pytest
 
-from cube.model.allowed import asks_as_process, is_kernels, lacking, process_words, refusal
+from cube.model.security.privileges import (
+    asks_as_process,
+    is_kernels,
+    lacking,
+    process_words,
+    refusal,
+)
 
 
 @pytest.mark.parametrize(

@@ -10,8 +10,8 @@ import msgspec
 import pytest
 from hypothesis import given
 
-from cube.model import codec
 from cube.model import commands as c
+from cube.model.encoding import codec
 from cube.model.errors import BadPacket
 from cube.model.ids import CommandId, JobId
 from cube.statemachine import snapshot

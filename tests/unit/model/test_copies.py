@@ -7,8 +7,8 @@ import json
 import pytest
 
 from cube.jobfile.read import parse_tree
-from cube.model.copies import CopyStep, copy_step, parse_manifest
 from cube.model.errors import BadConfig
+from cube.model.storage.copies import CopyStep, copy_step, parse_manifest
 
 
 @pytest.mark.parametrize(

@@ -6,7 +6,7 @@ import pytest
 
 from cube.jobfile.read import parse_toml
 from cube.model.errors import BadConfig
-from cube.model.spec import GroupSpec
+from cube.model.job import GroupSpec
 from tests.engine_refusals import ACCEPTED, REFUSED, REFUSED_AT_START
 
 

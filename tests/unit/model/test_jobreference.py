@@ -15,8 +15,8 @@ from cube.jobfile.read import parse_toml
 from cube.jobfile.reference import SECTIONS
 from cube.jobfile.render import render
 from cube.jobfile.skeleton import skeleton
-from cube.model.allowed import ALLOW_WORDS, PROCESS_ALLOW_WORDS
-from cube.model.spec import DriverName, JobSpec
+from cube.model.job import DriverName, JobSpec
+from cube.model.security.privileges import ALLOW_WORDS, PROCESS_ALLOW_WORDS
 
 WITH_ALL = """
 name = "shop"

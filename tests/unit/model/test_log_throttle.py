@@ -1,6 +1,6 @@
 from __future__ import annotations
 
-from cube.model.log_throttle import TELL_EVERY_MS, LogThrottle
+from cube.model.diagnostics.log_throttle import TELL_EVERY_MS, LogThrottle
 
 
 def test_the_first_is_told_at_once_and_the_others_together() -> None:

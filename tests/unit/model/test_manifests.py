@@ -8,7 +8,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from cube.model.manifests import (
+from cube.model.images.manifests import (
     DOCKER_IMAGE,
     DOCKER_INDEX,
     MANIFESTS,

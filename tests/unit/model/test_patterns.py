@@ -6,10 +6,10 @@ import pytest
 
 from cube.jobfile.read import parse_tree
 from cube.model import commands as c
-from cube.model import patterns
 from cube.model.errors import BadConfig
 from cube.model.ids import JobId, NodeId
-from cube.model.spec import Constraint, Operator, Placement
+from cube.model.job import Constraint, Operator, Placement
+from cube.model.parsing import patterns
 from cube.scheduler.why.explain import explain
 from tests.builders import facts, group, job
 from tests.fakes.scheduler_cluster import Cluster

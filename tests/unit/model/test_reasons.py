@@ -6,8 +6,8 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from cube.model import codec
 from cube.model import commands as c
+from cube.model.encoding import codec
 from cube.model.ids import CommandId, JobId, NodeId, TaskId
 from cube.model.lifecycle import Desired, TaskState
 from cube.model.reasons import (

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from cube.model import commands as c
-from cube.model.repository import Blob, PushedImage
+from cube.model.images.repository import Blob, PushedImage
 from tests.builders import Machine
 
 ONE, TWO = (f"sha256:{digit * 64}" for digit in "12")

@@ -6,8 +6,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from cube.model.errors import BadPacket
-from cube.model.savedstate import (
+from cube.model.encoding.saved_state import (
     PREFIX_BYTES,
     DigestOf,
     SavedHeader,
@@ -16,6 +15,7 @@ from cube.model.savedstate import (
     encode_head,
     head_bytes,
 )
+from cube.model.errors import BadPacket
 
 STATE = b"the state"
 

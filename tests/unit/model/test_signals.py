@@ -6,7 +6,7 @@ import signal
 
 import pytest
 
-from cube.model.signals import signal_name, signal_number
+from cube.model.parsing.signals import signal_name, signal_number
 
 
 @pytest.mark.parametrize(

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import pytest
 
+from cube.model.diagnostics.wording import reworded
 from cube.model.lifecycle import BRAKED
-from cube.model.wording import reworded
 
 
 @pytest.mark.parametrize(

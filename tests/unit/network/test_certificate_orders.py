@@ -12,15 +12,15 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from cube.model import commands as c
-from cube.model.certificates import (
+from cube.model.cluster import ClusterState
+from cube.model.network.certificates import (
     LETS_ENCRYPT,
     OFF,
     CertificateSettings,
     CertificateStage,
     SiteCertificate,
 )
-from cube.model.cluster import ClusterState
-from cube.model.stored import Stored, StoredKind, StoredVersion
+from cube.model.storage.stored_values import Stored, StoredKind, StoredVersion
 from cube.sites.core import certificates as machine
 from cube.sites.core.certificate_status import explain_certificates, site_view
 from cube.sites.core.certificates import (

@@ -9,10 +9,10 @@ import pytest
 
 from cube.agent.network import INSPECTIONS_MAX, inspect_host
 from cube.host.file_disk import FileDisk
+from cube.model.diagnostics.warnings import warnings
 from cube.model.errors import Unavailable
-from cube.model.network import Mesh, MeshKind
-from cube.model.spec import Protocol
-from cube.model.warnings import warnings
+from cube.model.job import Protocol
+from cube.model.network.addressing import Mesh, MeshKind
 from cube.network.adapters.linux import network, tools
 from cube.network.adapters.linux.host import accept_position
 from cube.worker.adapters.held_ports import HeldPorts

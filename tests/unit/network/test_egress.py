@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from cube.model.network import Mesh, MeshKind
+from cube.model.network.addressing import Mesh, MeshKind
 from cube.network.core.egress import without_egress
 from tests.fakes.mesh_cluster import MeshCluster, mesh_facts
 

@@ -6,8 +6,8 @@ import msgspec
 import pytest
 
 from cube.model.cluster import port_key
-from cube.model.network import Mesh, MeshKind
-from cube.model.spec import PortSpec, Protocol
+from cube.model.job import PortSpec, Protocol
+from cube.model.network.addressing import Mesh, MeshKind
 from cube.network.core.external import ExternalAddress, external_addresses, url
 from tests.builders import job
 from tests.fakes.mesh_cluster import MeshCluster, container, mesh_facts

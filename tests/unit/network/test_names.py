@@ -12,10 +12,10 @@ import pytest
 from dns.rcode import Rcode
 
 from cube.model import commands as c
-from cube.model.apps import AppAction, ChangeApp
 from cube.model.ids import JobId
+from cube.model.job import PortSpec
 from cube.model.outcome import Rejected, RejectReason
-from cube.model.spec import PortSpec
+from cube.model.security.apps import AppAction, ChangeApp
 from cube.network.core.names import Forward, NameTable, answer, failed
 from tests.builders import group, job
 from tests.fakes.mesh_cluster import SQL, MeshCluster, address, container

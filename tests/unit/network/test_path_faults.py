@@ -7,10 +7,10 @@ import pytest
 
 from cube.model import commands as c
 from cube.model.cluster import ClusterState
+from cube.model.diagnostics.path_faults import path_faults, path_warnings
+from cube.model.job import PortSpec
 from cube.model.lifecycle import NodeStatus
-from cube.model.network import UNREACHABLE_MAX, Firewall, Mesh, PathReport
-from cube.model.path_faults import path_faults, path_warnings
-from cube.model.spec import PortSpec
+from cube.model.network.addressing import UNREACHABLE_MAX, Firewall, Mesh, PathReport
 from cube.network.core.probing import broken_paths, count_misses, next_targets
 from cube.scheduler.why import network
 from tests.builders import job

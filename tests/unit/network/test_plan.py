@@ -8,9 +8,9 @@ import pytest
 from cube.api.handlers.services import services_of
 from cube.model import commands as c
 from cube.model.ids import NodeId
+from cube.model.job import CronSpec, JobType, PortSpec, Protocol
 from cube.model.lifecycle import NodeStatus
-from cube.model.network import Mesh, MeshKind, NetworkSettings, service_address
-from cube.model.spec import CronSpec, JobType, PortSpec, Protocol
+from cube.model.network.addressing import Mesh, MeshKind, NetworkSettings, service_address
 from cube.network.core.plan import Planner
 from cube.network.core.values import (
     DnsClient,

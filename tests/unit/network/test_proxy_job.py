@@ -7,10 +7,10 @@ import msgspec
 from cube.model import commands as c
 from cube.model.cluster import port_key
 from cube.model.ids import JobId
-from cube.model.ingress import INGRESS_JOB, IngressSettings, ingress_job
-from cube.model.network import Mesh, MeshKind
+from cube.model.job import PortSpec, Protocol
+from cube.model.network.addressing import Mesh, MeshKind
+from cube.model.network.ingress import INGRESS_JOB, IngressSettings, ingress_job
 from cube.model.outcome import Rejected
-from cube.model.spec import PortSpec, Protocol
 from cube.sites.core.proxy_job import ACTOR, IDLE_MS, explain_sites, next_step, warnings
 from tests.builders import job
 from tests.fakes.mesh_cluster import MeshCluster, container, mesh_facts

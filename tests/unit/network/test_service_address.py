@@ -7,9 +7,9 @@ import pytest
 
 from cube.model import commands as c
 from cube.model.cluster import ClusterState, Node
-from cube.model.network import RANGES, Mesh, MeshKind, NetworkSettings, service_address
-from cube.model.servicename import NoAddress
-from cube.model.spec import DriverName, GroupSpec, PortSpec
+from cube.model.job import DriverName, GroupSpec, PortSpec
+from cube.model.network.addressing import RANGES, Mesh, MeshKind, NetworkSettings, service_address
+from cube.model.network.service_names import NoAddress
 from cube.network.core.service_address import address_of, client_of, variables, warnings
 from tests.builders import Machine, group, job
 from tests.fakes.mesh_cluster import MeshCluster, container, mesh_facts

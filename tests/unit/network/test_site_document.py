@@ -8,10 +8,10 @@ import pytest
 
 from cube.model import commands as c
 from cube.model.ids import NodeId
-from cube.model.ingress import INGRESS_JOB, ingress_job, site_name
-from cube.model.network import Mesh, MeshKind, gateway, service_address
+from cube.model.job import DriverName, GroupSpec, PortSpec, Protocol
+from cube.model.network.addressing import Mesh, MeshKind, gateway, service_address
+from cube.model.network.ingress import INGRESS_JOB, ingress_job, site_name
 from cube.model.outcome import JobAccepted, Rejected
-from cube.model.spec import DriverName, GroupSpec, PortSpec, Protocol
 from cube.sites.core.proxy_config import Certificate, SitePlanner, document
 from tests.builders import job
 from tests.fakes.mesh_cluster import RANGE, SQL, MeshCluster, container, mesh_facts

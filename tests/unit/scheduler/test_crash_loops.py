@@ -15,8 +15,8 @@ from cube.manager.leader_loop import COALESCE_MS
 from cube.model import commands as c
 from cube.model.cluster import ClusterSettings
 from cube.model.ids import NodeId
+from cube.model.job import DriverName, ReschedulePolicy, RestartPolicy
 from cube.model.lifecycle import TaskState
-from cube.model.spec import DriverName, ReschedulePolicy, RestartPolicy
 from cube.scheduler.why.explain import explain
 from tests.builders import group, job
 from tests.fakes.scheduler_cluster import Cluster, web

@@ -6,8 +6,8 @@ import pytest
 
 from cube.model import commands as c
 from cube.model.ids import JobId, NodeId
+from cube.model.job import UpdateOrder, UpdatePolicy
 from cube.model.lifecycle import Desired
-from cube.model.spec import UpdateOrder, UpdatePolicy
 from cube.scheduler.plan import Scheduler
 from tests.builders import Machine, group, job
 from tests.fakes.scheduler_cluster import Cluster

@@ -8,9 +8,8 @@ from cube.api.slots import slots_of_job
 from cube.manager import suggestions
 from cube.model import commands as c
 from cube.model.deployment import DeploymentStatus
-from cube.model.lifecycle import NodeStatus
-from cube.model.refusals import OF_NODE, PASSING
-from cube.model.spec import (
+from cube.model.diagnostics.refusals import OF_NODE, PASSING
+from cube.model.job import (
     Constraint,
     JobType,
     MountSpec,
@@ -21,6 +20,7 @@ from cube.model.spec import (
     UpdateOrder,
     UpdatePolicy,
 )
+from cube.model.lifecycle import NodeStatus
 from cube.scheduler.plan import Scheduler
 from cube.scheduler.why.explain import explain
 from tests.builders import group, job

@@ -7,8 +7,8 @@ from typing import Any
 from cube.api.slots import slots_of_job
 from cube.model import commands as c
 from cube.model.events import TaskEvent
+from cube.model.job import JobSpec, JobType, ReschedulePolicy
 from cube.model.outcome import JobAccepted
-from cube.model.spec import JobSpec, JobType, ReschedulePolicy
 from cube.model.views.jobs import GroupCounts
 from cube.scheduler.plan_draft import Plan
 from tests.builders import facts, group, job

@@ -8,14 +8,14 @@ from typing import Any
 import pytest
 
 from cube.model import commands as c
-from cube.model.cronrun import DUE_COUNTED_MAX, RUNS_ACTIVE_MAX, RUNS_KEPT, Run, RunStatus
-from cube.model.outcome import Rejected, RunStarted
-from cube.model.spec import (
+from cube.model.cron_runs import DUE_COUNTED_MAX, RUNS_ACTIVE_MAX, RUNS_KEPT, Run, RunStatus
+from cube.model.job import (
     CronSpec,
     JobType,
     Overlap,
     ReschedulePolicy,
 )
+from cube.model.outcome import Rejected, RunStarted
 from cube.scheduler import cron
 from cube.scheduler.why.explain import explain
 from cube.statemachine import snapshot

@@ -7,10 +7,9 @@ from typing import Any
 import pytest
 
 from cube.model import commands as c
-from cube.model.cronrun import RUNS_ACTIVE_MAX, RUNS_KEPT, RunStatus
+from cube.model.cron_runs import RUNS_ACTIVE_MAX, RUNS_KEPT, RunStatus
 from cube.model.ids import JobId
-from cube.model.outcome import PlanApplied
-from cube.model.spec import (
+from cube.model.job import (
     CronSpec,
     JobType,
     MountSpec,
@@ -19,6 +18,7 @@ from cube.model.spec import (
     Overlap,
     ReschedulePolicy,
 )
+from cube.model.outcome import PlanApplied
 from cube.scheduler import dependencies
 from cube.scheduler.why.explain import explain
 from tests.builders import START_MS, group, job

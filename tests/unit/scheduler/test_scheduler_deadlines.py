@@ -8,8 +8,7 @@ import pytest
 
 from cube.model import commands as c
 from cube.model.deployment import DeploymentStatus
-from cube.model.lifecycle import Health
-from cube.model.spec import (
+from cube.model.job import (
     CheckSpec,
     CheckType,
     MountSpec,
@@ -20,6 +19,7 @@ from cube.model.spec import (
     UpdateOrder,
     UpdatePolicy,
 )
+from cube.model.lifecycle import Health
 from cube.model.task import Task
 from tests.builders import group, job
 from tests.fakes.scheduler_cluster import Cluster, web

@@ -11,9 +11,7 @@ from cube.manager import suggestions
 from cube.model import commands as c
 from cube.model.cluster import Job
 from cube.model.deployment import DeploymentAction, DeploymentStatus
-from cube.model.lifecycle import NodeStatus, TaskState
-from cube.model.outcome import Done, JobAccepted, Rejected
-from cube.model.spec import (
+from cube.model.job import (
     Constraint,
     GroupSpec,
     JobSpec,
@@ -26,6 +24,8 @@ from cube.model.spec import (
     RestartPolicy,
     UpdatePolicy,
 )
+from cube.model.lifecycle import NodeStatus, TaskState
+from cube.model.outcome import Done, JobAccepted, Rejected
 from cube.scheduler.why.explain import explain
 from cube.statemachine.snapshot import dump, load
 from tests.builders import facts, group, job

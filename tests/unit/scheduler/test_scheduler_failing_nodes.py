@@ -6,8 +6,8 @@ import pytest
 
 from cube.model import commands as c
 from cube.model.cluster import ClusterSettings
+from cube.model.job import Placement, PlacementPolicy, ReschedulePolicy
 from cube.model.resources import Resources
-from cube.model.spec import Placement, PlacementPolicy, ReschedulePolicy
 from cube.model.task import Task
 from cube.scheduler.failures import FAILING_MIN, FAILING_MS, failing_nodes
 from cube.scheduler.restart import LOOP_DELAY_MAX_MS, LOOP_GRID_MS

@@ -7,10 +7,9 @@ from typing import Any
 import pytest
 
 from cube.model import commands as c
-from cube.model.explain import ExplanationKind
+from cube.model.diagnostics.explain import ExplanationKind
 from cube.model.ids import NodeId
-from cube.model.lifecycle import NodeStatus
-from cube.model.spec import (
+from cube.model.job import (
     CronSpec,
     DriverName,
     GroupSpec,
@@ -23,6 +22,7 @@ from cube.model.spec import (
     UpdateOrder,
     UpdatePolicy,
 )
+from cube.model.lifecycle import NodeStatus
 from cube.model.task import Task
 from cube.scheduler.why.explain import explain
 from cube.statemachine.snapshot import dump, load

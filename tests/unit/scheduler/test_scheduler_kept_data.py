@@ -8,8 +8,7 @@ import pytest
 
 from cube.model import commands as c
 from cube.model.deployment import DeploymentStatus
-from cube.model.lifecycle import Health, TaskState
-from cube.model.spec import (
+from cube.model.job import (
     CheckSpec,
     CheckType,
     GroupSpec,
@@ -23,8 +22,9 @@ from cube.model.spec import (
     RestartPolicy,
     UpdatePolicy,
 )
-from cube.model.volumeclaims import lost_volume_warnings
-from cube.model.volumes import RelocateVolume
+from cube.model.lifecycle import Health, TaskState
+from cube.model.storage.volumes import RelocateVolume
+from cube.model.volume_claims import lost_volume_warnings
 from cube.scheduler.why.explain import explain
 from cube.statemachine.snapshot import dump, load
 from tests.builders import group, job

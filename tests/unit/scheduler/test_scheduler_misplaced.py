@@ -10,10 +10,7 @@ import pytest
 
 from cube.model import commands as c
 from cube.model.deployment import DeploymentAction, DeploymentStatus
-from cube.model.launch import DriverInfo
-from cube.model.reasons import StopReason
-from cube.model.resources import Resources
-from cube.model.spec import (
+from cube.model.job import (
     Constraint,
     DockerOptions,
     DriverName,
@@ -27,6 +24,9 @@ from cube.model.spec import (
     UpdateOrder,
     UpdatePolicy,
 )
+from cube.model.launch import DriverInfo
+from cube.model.reasons import StopReason
+from cube.model.resources import Resources
 from cube.model.task import Task
 from cube.scheduler.why.explain import explain
 from tests.builders import facts, group, job

@@ -9,8 +9,8 @@ import pytest
 from cube.api.slots import slots_of_job
 from cube.model import commands as c
 from cube.model.deployment import DeploymentStatus
+from cube.model.job import JobType, RestartCondition, RestartPolicy, UpdatePolicy
 from cube.model.lifecycle import NodeStatus
-from cube.model.spec import JobType, RestartCondition, RestartPolicy, UpdatePolicy
 from cube.scheduler.why.explain import explain
 from tests.builders import group, job
 from tests.fakes.scheduler_cluster import Cluster

@@ -4,13 +4,13 @@ from __future__ import annotations
 
 from cube.model import commands as c
 from cube.model.cluster import ClusterSettings
-from cube.model.resources import Resources
-from cube.model.spec import (
+from cube.model.job import (
     JobType,
     Placement,
     PlacementPolicy,
     PortSpec,
 )
+from cube.model.resources import Resources
 from tests.builders import facts, job
 from tests.fakes.scheduler_cluster import Cluster, one, web
 

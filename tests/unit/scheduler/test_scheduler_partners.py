@@ -6,7 +6,7 @@ import msgspec
 import pytest
 
 from cube.model import commands as c
-from cube.model.spec import DockerOptions, GroupSpec, JobType, MountSpec, MountType
+from cube.model.job import DockerOptions, GroupSpec, JobType, MountSpec, MountType
 from cube.scheduler.why.explain import explain
 from tests.builders import group, job
 from tests.fakes.scheduler_cluster import Cluster

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from cube.model.cluster import ClusterState, Node
-from cube.model.spec import PortSpec, Protocol
+from cube.model.job import PortSpec, Protocol
 from cube.scheduler.filters import Context, dynamic_ports
 from cube.scheduler.ports import PortBook
 from tests.builders import facts, group, job

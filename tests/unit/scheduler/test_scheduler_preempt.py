@@ -5,9 +5,9 @@ from __future__ import annotations
 from typing import Any
 
 from cube.model import commands as c
+from cube.model.job import JobSpec, JobType, PortSpec, UpdatePolicy
 from cube.model.lifecycle import TaskState
 from cube.model.resources import Resources
-from cube.model.spec import JobSpec, JobType, PortSpec, UpdatePolicy
 from cube.model.task import Task
 from cube.scheduler.placement.preempt import PER_PLAN_MAX, VICTIMS_MAX
 from cube.scheduler.why.explain import explain

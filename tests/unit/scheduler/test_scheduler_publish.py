@@ -7,8 +7,8 @@ import pytest
 
 from cube.model import commands as c
 from cube.model.deployment import DeploymentAction
-from cube.model.network import Mesh, MeshKind, NetworkSettings
-from cube.model.spec import JobSpec, PortSpec, Protocol, UpdateOrder, UpdatePolicy
+from cube.model.job import JobSpec, PortSpec, Protocol, UpdateOrder, UpdatePolicy
+from cube.model.network.addressing import Mesh, MeshKind, NetworkSettings
 from cube.model.task import TaskPort
 from cube.scheduler.ports import warnings
 from tests.builders import facts

@@ -10,8 +10,7 @@ from hypothesis import strategies as st
 
 from cube.model import commands as c
 from cube.model.cluster import ClusterState
-from cube.model.resources import Resources
-from cube.model.spec import (
+from cube.model.job import (
     Affinity,
     JobSpec,
     JobType,
@@ -23,6 +22,7 @@ from cube.model.spec import (
     PortSpec,
     UpdatePolicy,
 )
+from cube.model.resources import Resources
 from cube.scheduler.placement.rebalance import (
     AT_ONCE_MAX,
     COOLDOWN_MS,

@@ -6,9 +6,7 @@ import itertools
 
 from cube.model import commands as c
 from cube.model.deployment import DeploymentStatus
-from cube.model.lifecycle import Desired, NodeStatus
-from cube.model.resources import Resources
-from cube.model.spec import (
+from cube.model.job import (
     CheckSpec,
     CheckType,
     Constraint,
@@ -22,6 +20,8 @@ from cube.model.spec import (
     RestartPolicy,
     UpdatePolicy,
 )
+from cube.model.lifecycle import Desired, NodeStatus
+from cube.model.resources import Resources
 from cube.scheduler.plan_draft import Plan
 from cube.scheduler.why.explain import explain
 from tests.builders import facts, group, job

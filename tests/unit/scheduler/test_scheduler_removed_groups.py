@@ -8,8 +8,7 @@ import pytest
 
 from cube.model import commands as c
 from cube.model.deployment import DeploymentAction, DeploymentStatus
-from cube.model.resources import Resources
-from cube.model.spec import (
+from cube.model.job import (
     CheckSpec,
     CheckType,
     GroupSpec,
@@ -20,6 +19,7 @@ from cube.model.spec import (
     PortSpec,
     UpdatePolicy,
 )
+from cube.model.resources import Resources
 from cube.model.task import Task
 from tests.builders import group, job
 from tests.fakes.scheduler_cluster import Cluster

@@ -8,9 +8,7 @@ import pytest
 
 from cube.model import commands as c
 from cube.model.deployment import DeploymentAction, DeploymentStatus, DeploymentStep
-from cube.model.lifecycle import Desired, Health, TaskState
-from cube.model.outcome import Done, JobAccepted, Rejected
-from cube.model.spec import (
+from cube.model.job import (
     CheckSpec,
     CheckType,
     JobSpec,
@@ -20,6 +18,8 @@ from cube.model.spec import (
     UpdateOrder,
     UpdatePolicy,
 )
+from cube.model.lifecycle import Desired, Health, TaskState
+from cube.model.outcome import Done, JobAccepted, Rejected
 from cube.model.task import Task
 from cube.scheduler.why.explain import explain
 from tests.builders import group, job

@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 from cube.model import commands as c
+from cube.model.job import GroupSpec, JobSpec, JobType, MountSpec, MountType
 from cube.model.resources import Resources
-from cube.model.spec import GroupSpec, JobSpec, JobType, MountSpec, MountType
 from cube.scheduler.why.explain import explain
 from tests.builders import group, job
 from tests.fakes.scheduler_cluster import Cluster

@@ -7,11 +7,11 @@ from typing import Any
 import pytest
 
 from cube.model import commands as c
-from cube.model.explain import Explanation
+from cube.model.diagnostics.explain import Explanation
 from cube.model.ids import NodeId
+from cube.model.job import DriverName, OnPartition
 from cube.model.leases import CLOCK_DRIFT_PER_MILLE, LATENESS_MS, wait_ms
 from cube.model.lifecycle import NodeStatus, TaskState
-from cube.model.spec import DriverName, OnPartition
 from cube.model.task import Task
 from cube.scheduler.liveness import Liveness
 from cube.scheduler.singleton import leased_slots

@@ -6,10 +6,10 @@ from typing import Any
 
 from cube.model import commands as c
 from cube.model.cluster import ClusterState
+from cube.model.job import JobSpec, JobType, MountSpec, MountType, Placement, PlacementPolicy
 from cube.model.lifecycle import NodeStatus
 from cube.model.outcome import PlanApplied
 from cube.model.resources import Resources
-from cube.model.spec import JobSpec, JobType, MountSpec, MountType, Placement, PlacementPolicy
 from cube.scheduler.why.explain import explain
 from cube.statemachine.snapshot import digest, dump, load
 from tests.builders import facts, job

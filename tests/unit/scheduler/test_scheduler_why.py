@@ -13,14 +13,10 @@ import pytest
 from cube.cli.files.compose import in_its_words
 from cube.manager import suggestions
 from cube.model import commands as c
-from cube.model.allowed import ALLOW
 from cube.model.cluster import Node
 from cube.model.deployment import DeploymentAction
-from cube.model.explain import Explanation
-from cube.model.launch import DriverInfo
-from cube.model.lifecycle import Health, NodeStatus, TaskState
-from cube.model.resources import Resources
-from cube.model.spec import (
+from cube.model.diagnostics.explain import Explanation
+from cube.model.job import (
     CheckSpec,
     CheckType,
     Constraint,
@@ -33,6 +29,10 @@ from cube.model.spec import (
     PortSpec,
     ReschedulePolicy,
 )
+from cube.model.launch import DriverInfo
+from cube.model.lifecycle import Health, NodeStatus, TaskState
+from cube.model.resources import Resources
+from cube.model.security.privileges import ALLOW
 from cube.scheduler.why.explain import explain
 from tests.builders import GIB, World, facts, group, job, job_spec
 from tests.fakes.scheduler_cluster import Cluster, one, web

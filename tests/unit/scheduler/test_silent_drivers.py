@@ -5,8 +5,8 @@ from __future__ import annotations
 import msgspec
 
 from cube.model import commands as c
+from cube.model.job import DriverName
 from cube.model.launch import DISK_FACT, DISK_SHORT, DriverInfo
-from cube.model.spec import DriverName
 from cube.scheduler.why.nodes import explain_silent, silent_drivers
 from tests.fakes.scheduler_cluster import Cluster, web
 

@@ -6,9 +6,9 @@ import pytest
 
 from cube.model import commands as c
 from cube.model.ids import JobId
+from cube.model.job import Constraint, Operator, Placement, PortSpec, UpdatePolicy
 from cube.model.outcome import PlanApplied
 from cube.model.resources import Resources
-from cube.model.spec import Constraint, Operator, Placement, PortSpec, UpdatePolicy
 from cube.scheduler import agenda, plan_draft
 from cube.scheduler.plan import Scheduler
 from cube.scheduler.plan_draft import Plan

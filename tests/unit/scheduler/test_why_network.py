@@ -5,8 +5,8 @@ from __future__ import annotations
 import msgspec
 
 from cube.model.cluster import port_key
-from cube.model.network import Mesh, MeshKind
-from cube.model.spec import PortSpec, Protocol
+from cube.model.job import PortSpec, Protocol
+from cube.model.network.addressing import Mesh, MeshKind
 from cube.scheduler.why.explain import explain
 from tests.builders import job
 from tests.fakes.mesh_cluster import MeshCluster, container, mesh_facts

@@ -19,10 +19,10 @@ from cube.cluster.audit_notes import (
     WINDOW_MS,
     AuditNotes,
 )  # fmt: skip
-from cube.model.audit import AuditNote
 from cube.model.errors import OutcomeUnknown, Unavailable
 from cube.model.events import AuditEvent
 from cube.model.ids import NodeId
+from cube.model.security.audit import AuditNote
 from tests.builders import World
 from tests.fakes.clock import FakeClock
 from tests.fakes.cluster import FakeCluster

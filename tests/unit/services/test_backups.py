@@ -11,9 +11,9 @@ from cube.agent.cluster_view import ahead_of_leader
 from cube.api.handlers.raft_snapshot import encoded
 from cube.cluster.backups import AHEAD_MS, BackupLoop, failed_backups
 from cube.model.cluster import ClusterState
+from cube.model.encoding.saved_state import SavedHeader
 from cube.model.errors import Unavailable
 from cube.model.ids import NodeId
-from cube.model.savedstate import SavedHeader
 from cube.ports.backups import Backup, Encode
 from cube.ports.cluster import MemberStats, MemberView
 from cube.ports.log import RaftRole

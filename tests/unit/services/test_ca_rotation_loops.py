@@ -13,7 +13,7 @@ from cube.model.cluster import Node
 from cube.model.errors import OutcomeUnknown, Unavailable
 from cube.model.ids import NodeId
 from cube.model.lifecycle import NodeStatus
-from cube.model.trust import TokenRole, secret_hash
+from cube.model.security.trust import TokenRole, secret_hash
 from cube.ports.cluster import Proposed
 from cube.trust import ca_rotation
 from cube.trust.joining.keyring import rotation_step

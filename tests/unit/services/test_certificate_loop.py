@@ -9,11 +9,11 @@ import msgspec
 import pytest
 
 from cube.model import commands as c
-from cube.model.certificates import CertificateStage
 from cube.model.errors import Unavailable
+from cube.model.network.certificates import CertificateStage
 from cube.model.outcome import Done, Rejected
-from cube.model.rotation import CaRotation, RotationPhase
-from cube.model.stored import StoredKind, StoredRef
+from cube.model.security.rotation import CaRotation, RotationPhase
+from cube.model.storage.stored_values import StoredKind, StoredRef
 from cube.ports.cluster import Proposed
 from cube.sites import certificate_loop
 from cube.sites.certificate_loop import Leading, Means, keep_certificates

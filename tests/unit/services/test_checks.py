@@ -8,11 +8,11 @@ from typing import Any, cast
 import msgspec
 import pytest
 
-from cube.model.checks import ASKED_CHARS_MAX
+from cube.model.diagnostics.checks import ASKED_CHARS_MAX
 from cube.model.errors import DriverFailed
 from cube.model.ids import TaskId
+from cube.model.job import CheckSpec, CheckType
 from cube.model.launch import ExecResult
-from cube.model.spec import CheckSpec, CheckType
 from cube.ports.cluster import CheckAnswer
 from cube.ports.driver import Driver
 from cube.ports.prober import Probed

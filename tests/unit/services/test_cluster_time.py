@@ -16,8 +16,8 @@ from cube.manager.leader_loop import LeaderLoop
 from cube.model import commands as c
 from cube.model.deployment import DeploymentStatus
 from cube.model.ids import JobId, NodeId
+from cube.model.job import CronSpec, JobType, Overlap
 from cube.model.lifecycle import GossipStatus
-from cube.model.spec import CronSpec, JobType, Overlap
 from cube.ports.cluster import Proposed
 from cube.scheduler.liveness import Liveness
 from tests.builders import facts, group, job

@@ -10,11 +10,11 @@ import pytest
 
 from cube.model import commands as c
 from cube.model.cluster import ClusterState
-from cube.model.cronrun import Run
+from cube.model.cron_runs import Run
 from cube.model.errors import OutcomeUnknown, Unavailable
 from cube.model.ids import JobId
+from cube.model.job import CronSpec, JobType, Overlap
 from cube.model.lifecycle import TaskState
-from cube.model.spec import CronSpec, JobType, Overlap
 from tests.builders import facts, group, job
 from tests.fakes.log import FakeLogCluster
 from tests.fakes.log_node import Leader

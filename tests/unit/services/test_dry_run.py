@@ -16,13 +16,10 @@ from cube.manager.dry_run import dry_run
 from cube.model import commands as c
 from cube.model import levels
 from cube.model.cluster import ClusterState
-from cube.model.dryrun import DryRun, GroupEffect, JobEffect
+from cube.model.diagnostics.dry_run import DryRun, GroupEffect, JobEffect
 from cube.model.errors import Unavailable
 from cube.model.ids import JobId, NodeId
-from cube.model.lifecycle import NodeStatus
-from cube.model.outcome import JobAccepted, Rejected, RejectReason
-from cube.model.resources import Resources
-from cube.model.spec import (
+from cube.model.job import (
     Constraint,
     CronSpec,
     JobSpec,
@@ -33,6 +30,9 @@ from cube.model.spec import (
     UpdateOrder,
     UpdatePolicy,
 )
+from cube.model.lifecycle import NodeStatus
+from cube.model.outcome import JobAccepted, Rejected, RejectReason
+from cube.model.resources import Resources
 from tests.builders import facts, group, job
 from tests.fakes.scheduler_cluster import Cluster, one, web
 

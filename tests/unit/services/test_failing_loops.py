@@ -7,7 +7,7 @@ import asyncio
 from cube.agent.cluster_view import explain_leader
 from cube.asyncutil.loop_supervisor import CALM_S, LoopSupervisor
 from cube.cluster.state_feed import StateFeed
-from cube.model.explain import ExplanationKind
+from cube.model.diagnostics.explain import ExplanationKind
 from cube.ports.cluster import MemberStats, MemberView, failing
 from cube.ports.log import RaftRole
 from tests.builders import Machine, job

@@ -17,7 +17,7 @@ from cube.images.image_gc_loop import (
     ImageGc,
 )
 from cube.model.errors import DriverFailed
-from cube.model.images import ImagePulled, ImageSeen
+from cube.model.images.references import ImagePulled, ImageSeen
 from cube.model.lifecycle import TaskState
 from tests.builders import World, job_spec, node_facts
 from tests.fakes.gc_node import FULL_BYTES, GcNode

@@ -11,7 +11,7 @@ from cube.host.file_disk import FileDisk
 from cube.model import commands as c
 from cube.model.errors import BadPacket, Unavailable
 from cube.model.ids import NodeId
-from cube.model.trust import GossipKey, NodeKeys, TrustState, key_id
+from cube.model.security.trust import GossipKey, NodeKeys, TrustState, key_id
 from cube.ports.cluster import MemberStats, MemberView
 from cube.trust.adapters.envelope import open_envelope, seal_envelope
 from cube.trust.joining.keyring import (

@@ -8,15 +8,15 @@ import pytest
 from cube.model import commands as c
 from cube.model.errors import DriverFailed
 from cube.model.ids import ClusterId
+from cube.model.job import DriverName
 from cube.model.launch import Launch, LaunchNetwork
-from cube.model.network import (
+from cube.model.network.addressing import (
     TASK_NUMBER_MAX,
     TASK_NUMBER_MIN,
     Mesh,
     MeshKind,
     NetworkSettings,
 )
-from cube.model.spec import DriverName
 from cube.model.task import Task
 from cube.worker.launch_networks import LaunchNetworks
 from tests.builders import group, job

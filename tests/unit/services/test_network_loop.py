@@ -8,9 +8,9 @@ import pytest
 
 from cube.model.errors import DriverFailed
 from cube.model.ids import NodeId
-from cube.model.network import NetworkSettings
+from cube.model.job import DriverName, PortSpec, Protocol
+from cube.model.network.addressing import NetworkSettings
 from cube.model.restarts import AnnounceRestart
-from cube.model.spec import DriverName, PortSpec, Protocol
 from cube.network.network_loop import STANDS_S
 from tests.builders import group, job
 from tests.fakes.mesh_cluster import ON, container

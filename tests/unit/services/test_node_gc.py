@@ -8,7 +8,7 @@ from collections.abc import Sequence
 import pytest
 
 from cube.model.errors import DriverFailed
-from cube.model.images import ImageSeen
+from cube.model.images.references import ImageSeen
 from cube.model.lifecycle import TaskState
 from cube.worker.node_gc import CLEAN_S, NOT_YET, REMEMBERED
 from tests.builders import job_spec

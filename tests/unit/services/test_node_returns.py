@@ -11,9 +11,9 @@ import pytest
 from cube.model import commands as c
 from cube.model.cluster import ClusterState
 from cube.model.ids import JobId, NodeId, TaskId
+from cube.model.job import DriverName, GroupSpec
 from cube.model.lifecycle import NodeStatus, TaskState
 from cube.model.resources import Resources
-from cube.model.spec import DriverName, GroupSpec
 from cube.model.task import Task
 from tests.builders import GIB, facts, group, job
 from tests.fakes.worker_world import NODE, VirtualCluster, World, in_world

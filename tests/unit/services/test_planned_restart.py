@@ -10,11 +10,11 @@ from cube.cluster.planned_restart import ANNOUNCE_S, announce_restart
 from cube.model import commands as c
 from cube.model.errors import Unavailable
 from cube.model.ids import NodeId
+from cube.model.job import JobSpec
 from cube.model.lifecycle import GossipStatus, NodeStatus, TaskState
 from cube.model.outcome import Done, Rejected
 from cube.model.resources import Resources
 from cube.model.restarts import AWAY_MS_MAX, AnnounceRestart
-from cube.model.spec import JobSpec
 from cube.scheduler.why.explain import explain
 from cube.scheduler.why.nodes import restarts
 from tests.builders import TERM, World, facts, group, job, job_spec

@@ -7,8 +7,8 @@ import pytest
 
 from cube.model.errors import DriverFailed
 from cube.model.ids import ClusterId, NodeId, TaskId
+from cube.model.job import Protocol
 from cube.model.launch import Launch, LaunchPort
-from cube.model.spec import Protocol
 from cube.worker.port_checks import PortTests
 from tests.fakes.network import FakePorts
 

@@ -12,7 +12,7 @@ from cube.cluster import proposer as proposer_module
 from cube.cluster.proposer import PROPOSALS_MAX, RETRY_PAUSE_MS, Proposer
 from cube.cluster.state_feed import AppliedEntry, StateFeed
 from cube.model import commands as c
-from cube.model.codec import decode_command, encode_command
+from cube.model.encoding.codec import decode_command, encode_command
 from cube.model.errors import OutcomeUnknown, Unavailable
 from cube.model.ids import CommandId, JobId
 from cube.model.outcome import Done, JobAccepted, Rejected, RejectReason

@@ -6,7 +6,7 @@ import asyncio
 
 from cube.model.cluster import ClusterState
 from cube.model.errors import Unavailable
-from cube.model.network import service_address
+from cube.model.network.addressing import service_address
 from cube.network.core.dns_interface import Answer
 from cube.network.resolver import Resolver
 from tests.fakes.mesh_cluster import ON

@@ -15,8 +15,8 @@ from cube.images.core.sharing import fetchers, public_name
 from cube.images.shared_images import TAG_MS, SharedImages
 from cube.model.errors import Unavailable
 from cube.model.ids import NodeId
-from cube.model.repository import digest_of
-from cube.model.sharing import Fetched, FetchRequest, Part
+from cube.model.images.repository import digest_of
+from cube.model.images.sharing import Fetched, FetchRequest, Part
 from tests.fakes.blobs import FakeBlobs
 from tests.fakes.clock import FakeClock
 from tests.fakes.served import served

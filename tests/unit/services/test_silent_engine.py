@@ -7,8 +7,8 @@ from types import SimpleNamespace
 import msgspec
 
 from cube.model import commands as c
+from cube.model.job import DriverName
 from cube.model.launch import DriverInfo
-from cube.model.spec import DriverName
 from tests.fakes.log import FakeLogCluster
 from tests.fakes.scheduler_cluster import Cluster, web
 from tests.unit.services.test_peers import Node

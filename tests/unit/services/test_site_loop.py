@@ -13,10 +13,10 @@ import pytest
 from cube.model import commands as c
 from cube.model.errors import DriverFailed
 from cube.model.ids import ClusterId, JobId, NodeId, TaskId
-from cube.model.ingress import INGRESS_JOB, ingress_job
+from cube.model.job import MountSpec, MountType, PortSpec
 from cube.model.launch import Launch
-from cube.model.spec import MountSpec, MountType, PortSpec
-from cube.model.stored import StoredKind
+from cube.model.network.ingress import INGRESS_JOB, ingress_job
+from cube.model.storage.stored_values import StoredKind
 from cube.sites import site_loop
 from cube.sites.adapters.site_certificates import X509SiteCertificates
 from cube.sites.site_loop import SiteLoop

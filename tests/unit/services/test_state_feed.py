@@ -12,7 +12,7 @@ from cube.cluster import state_feed
 from cube.cluster.state_feed import StateFeed
 from cube.model import commands as c
 from cube.model.cluster import ClusterState
-from cube.model.codec import encode_command
+from cube.model.encoding.codec import encode_command
 from cube.model.errors import BadPacket
 from cube.model.ids import CommandId, JobId, NodeId
 from cube.model.outcome import JobAccepted, Rejected, RejectReason

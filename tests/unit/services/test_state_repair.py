@@ -15,10 +15,10 @@ from cube.cluster.state_feed import StateFeed
 from cube.cluster.state_repair import REPLACE_EVERY_MS, RETRY_MS, StateRepair, Surroundings
 from cube.model import commands as c
 from cube.model.cluster import ClusterState
+from cube.model.encoding.saved_state import encode_head
 from cube.model.errors import Unavailable
 from cube.model.ids import ClusterId, NodeId
 from cube.model.launch import STATE_FACT
-from cube.model.savedstate import encode_head
 from cube.ports.log import Log, Voter
 from cube.statemachine import snapshot
 from cube.statemachine.divergence import SPLIT_AFTER_MS, Judged

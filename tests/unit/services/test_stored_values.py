@@ -11,14 +11,14 @@ from cube.model import commands as c
 from cube.model.errors import DriverFailed, Unavailable
 from cube.model.ids import ClusterId, NodeId, TaskId
 from cube.model.launch import Launch, LaunchFile, LaunchValue
-from cube.model.stored import (
+from cube.model.security.trust import NodeKeys
+from cube.model.storage.stored_values import (
     FINGERPRINT_BYTES,
     SEALED_BYTES_MAX,
     SECRET_BYTES_MAX,
     StoredKind,
     StoredRef,
 )
-from cube.model.trust import NodeKeys
 from cube.trust.adapters.envelope import open_envelope, seal_envelope
 from cube.trust.joining.keyring import Keyring
 from cube.trust.stored_values import StoredValues

@@ -7,10 +7,7 @@ import pytest
 from cube.manager.suggestions import why
 from cube.model import commands as c
 from cube.model.ids import NodeId
-from cube.model.launch import DISK_FACT, DISK_SHORT, DriverInfo
-from cube.model.lifecycle import NodeStatus
-from cube.model.resources import Resources
-from cube.model.spec import (
+from cube.model.job import (
     Constraint,
     CronSpec,
     DockerOptions,
@@ -21,6 +18,9 @@ from cube.model.spec import (
     Placement,
     PortSpec,
 )
+from cube.model.launch import DISK_FACT, DISK_SHORT, DriverInfo
+from cube.model.lifecycle import NodeStatus
+from cube.model.resources import Resources
 from tests.builders import GIB, facts, group, job
 from tests.fakes.scheduler_cluster import Cluster, one, web
 from tests.property.test_remedy_properties import check

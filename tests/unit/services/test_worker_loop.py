@@ -10,14 +10,14 @@ from typing import Any
 import pytest
 
 from cube.model import commands as c
-from cube.model.apps import AppAction, ChangeApp
 from cube.model.errors import DriverFailed
 from cube.model.ids import ClusterId, NodeId
+from cube.model.job import CheckSpec, CheckType, MountSpec, MountType, PortSpec, SecretRef
 from cube.model.launch import DriverInfo, Launch, LogChunk, RunState
 from cube.model.lifecycle import TaskState
 from cube.model.resources import Resources
-from cube.model.spec import CheckSpec, CheckType, MountSpec, MountType, PortSpec, SecretRef
-from cube.model.stored import StoredKind
+from cube.model.security.apps import AppAction, ChangeApp
+from cube.model.storage.stored_values import StoredKind
 from cube.worker import worker_loop
 from cube.worker.core import inputs as i
 from cube.worker.driver_facts import DriverFacts

@@ -8,22 +8,22 @@ import msgspec
 import pytest
 
 from cube.model import commands as c
-from cube.model import spec as s
-from cube.model.apps import AppAction, ChangeApp
+from cube.model import job as s
 from cube.model.cluster import Job
 from cube.model.deployment import DeploymentAction, DeploymentStatus, DeploymentStep
 from cube.model.ids import JobId
+from cube.model.images.repository import Blob, PushedImage, digest_of
 from cube.model.outcome import Outcome, Rejected, RejectReason
-from cube.model.repository import Blob, PushedImage, digest_of
-from cube.model.stored import StoredKind
-from cube.model.trust import TokenRole, secret_hash
+from cube.model.security.apps import AppAction, ChangeApp
+from cube.model.security.trust import TokenRole, secret_hash
+from cube.model.storage.stored_values import StoredKind
 from cube.statemachine.snapshot import dump, load
 from tests.builders import Machine, group, job
 
 SHOP = "token:0000000a"
 SHOP_DB = (s.MountSpec(s.MountType.VOLUME, "/d", "shop_db"),)
 
-# For each struct: the fields that cube.model.app_names reads, and those that affect only the job itself.
+# For each struct: the fields that cube.model.security.app_names reads, and those that affect only the job itself.
 FIELDS: dict[Any, tuple[str, str]] = {
     s.JobSpec: ("name groups priority", "type meta cron"),
     s.GroupSpec: (

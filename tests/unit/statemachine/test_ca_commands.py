@@ -9,7 +9,7 @@ import pytest
 from cube.model import commands as c
 from cube.model.lifecycle import NodeStatus
 from cube.model.outcome import Done, NodeRegistered, Rejected, RejectReason, StoredAccepted
-from cube.model.rotation import (
+from cube.model.security.rotation import (
     ENVELOPE_VERSION,
     NodeKeyFacts,
     ResealedValue,
@@ -17,8 +17,8 @@ from cube.model.rotation import (
     ca_id,
     sealed_with,
 )
-from cube.model.stored import StoredKind, StoredRef
-from cube.model.trust import GossipKey
+from cube.model.security.trust import GossipKey
+from cube.model.storage.stored_values import StoredKind, StoredRef
 from cube.statemachine.snapshot import dump, load
 from tests.builders import Machine, facts
 from tests.invariants import violations

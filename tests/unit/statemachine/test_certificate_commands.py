@@ -6,7 +6,7 @@ import msgspec
 import pytest
 
 from cube.model import commands as c
-from cube.model.certificates import (
+from cube.model.network.certificates import (
     ACCOUNT,
     CERTIFICATES_MAX,
     CHALLENGE_LIFETIME_MS,
@@ -18,7 +18,7 @@ from cube.model.certificates import (
     SiteCertificate,
 )
 from cube.model.outcome import Done, Outcome, Rejected, RejectReason
-from cube.model.stored import StoredKind, StoredRef
+from cube.model.storage.stored_values import StoredKind, StoredRef
 from cube.sites.core.certificates import OrderNext, RestUntil, decide
 from cube.statemachine.snapshot import dump, load
 from tests.builders import Machine, group, job

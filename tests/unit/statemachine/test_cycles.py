@@ -6,8 +6,8 @@ import pytest
 
 from cube.model import commands as c
 from cube.model.ids import JobId
+from cube.model.job import JobSpec
 from cube.model.outcome import JobAccepted, Rejected, RejectReason
-from cube.model.spec import JobSpec
 from cube.statemachine.handlers import cycles
 from cube.statemachine.handlers.cycles import PATH_SHOWN_MAX
 from tests.builders import Machine, group, job

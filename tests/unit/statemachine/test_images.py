@@ -7,8 +7,8 @@ import msgspec
 from cube.model import commands as c
 from cube.model.cluster import Job
 from cube.model.ids import JobId
+from cube.model.job import DriverName
 from cube.model.lifecycle import TaskState
-from cube.model.spec import DriverName
 from cube.model.task import Task
 from cube.statemachine import snapshot
 from tests.builders import Machine, group, job

@@ -7,6 +7,7 @@ import pytest
 from cube.model import commands as c
 from cube.model.cluster import Job
 from cube.model.ids import JobId, TaskId
+from cube.model.job import COUNT_MAX, VERSIONS_MAX, JobType
 from cube.model.lifecycle import Desired, NodeStatus, TaskState
 from cube.model.outcome import (
     Done,
@@ -17,7 +18,6 @@ from cube.model.outcome import (
     RejectReason,
     TaskStopped,
 )
-from cube.model.spec import COUNT_MAX, VERSIONS_MAX, JobType
 from cube.statemachine.handlers import jobs as jobs_module
 from tests.builders import Machine, group, job
 from tests.invariants import violations

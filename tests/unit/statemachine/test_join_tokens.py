@@ -11,9 +11,9 @@ from hypothesis import strategies as st
 from cube.model import commands as c
 from cube.model.events import ClusterEvent, NodeEvent
 from cube.model.ids import NodeId
-from cube.model.jointokens import JOIN_TOKENS_MAX, JOIN_USES_MAX, join_token_id
 from cube.model.outcome import Done, Outcome, Rejected, RejectReason
-from cube.model.trust import GossipKey, TokenRecord, TokenRole
+from cube.model.security.join_tokens import JOIN_TOKENS_MAX, JOIN_USES_MAX, join_token_id
+from cube.model.security.trust import GossipKey, TokenRecord, TokenRole
 from cube.statemachine.handlers.trust import LIFETIME_MS_MAX
 from cube.statemachine.snapshot import dump, load
 from tests.builders import Machine, facts

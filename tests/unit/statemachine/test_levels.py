@@ -9,13 +9,13 @@ from cube.cluster.state_feed import StateFeed
 from cube.manager.level_watch import LevelWatch
 from cube.model import commands as c
 from cube.model.cluster import ClusterState
-from cube.model.codec import encode_command
+from cube.model.encoding.codec import encode_command
 from cube.model.errors import TooOld
 from cube.model.ids import ClusterId, CommandId, NodeId, TaskId
+from cube.model.job import JobType
 from cube.model.levels import LEVEL, SETTLED_MS, news_in, usable, versions
 from cube.model.lifecycle import Health, TaskState
 from cube.model.outcome import Done, Outcome, Rejected
-from cube.model.spec import JobType
 from cube.statemachine.snapshot import dump, load
 from tests.builders import Machine, facts, group, job
 

@@ -7,8 +7,8 @@ import pytest
 
 from cube.model import commands as c
 from cube.model.cluster import port_key
+from cube.model.job import DriverName, GroupSpec, JobType, PortSpec
 from cube.model.outcome import NodeRegistered, Rejected
-from cube.model.spec import DriverName, GroupSpec, JobType, PortSpec
 from tests.builders import Machine, facts, group, job
 from tests.invariants import violations
 

@@ -7,11 +7,11 @@ import pytest
 from cube.model import commands as c
 from cube.model.events import NodeEvent
 from cube.model.ids import NodeId
+from cube.model.job import OnPartition
 from cube.model.launch import STATE_FACT
 from cube.model.lifecycle import BRAKED, NodeStatus
 from cube.model.outcome import Done, NodeRegistered, Rejected, RejectReason
 from cube.model.resources import Resources
-from cube.model.spec import OnPartition
 from cube.statemachine import snapshot
 from cube.statemachine.handlers import nodes as nodes_module
 from tests.builders import Machine, facts, group, job

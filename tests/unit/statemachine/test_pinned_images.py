@@ -10,10 +10,10 @@ from cube.model import commands as c
 from cube.model.cluster import Job
 from cube.model.deployment import DeploymentAction
 from cube.model.ids import JobId
+from cube.model.images.repository import Blob, PushedImage
+from cube.model.job import DockerOptions, DriverName, JobSpec, SecretRef
 from cube.model.outcome import Done, JobAccepted, Outcome
-from cube.model.repository import Blob, PushedImage
-from cube.model.spec import DockerOptions, DriverName, JobSpec, SecretRef
-from cube.model.stored import StoredKind
+from cube.model.storage.stored_values import StoredKind
 from cube.statemachine import snapshot
 from tests.builders import Machine, group, job
 from tests.fakes.cron_cluster import MINUTE_MS, Crontab, nightly

@@ -8,10 +8,10 @@ import pytest
 
 from cube.model import commands as c
 from cube.model.ids import JobId, NodeId, TaskId
+from cube.model.job import CheckSpec, CheckType, GroupSpec, PortSpec, Protocol
 from cube.model.lifecycle import Desired, Health, NodeStatus, TaskState
 from cube.model.outcome import REFUSED_MAX, PlanApplied, Rejected, RejectReason
 from cube.model.resources import Resources
-from cube.model.spec import CheckSpec, CheckType, GroupSpec, PortSpec, Protocol
 from tests.builders import GIB, Machine, facts, group, job
 from tests.invariants import violations
 

@@ -7,18 +7,18 @@ import pytest
 
 from cube.jobfile.read import parse_toml
 from cube.model import commands as c
-from cube.model.certificates import ACCOUNT
 from cube.model.deployment import DeploymentAction
 from cube.model.errors import BadConfig
 from cube.model.ids import JobId
-from cube.model.ingress import INGRESS_JOB, IngressSettings, ingress_job
+from cube.model.images.repository import Blob, PushedImage
+from cube.model.job import MountSpec, MountType, PortSpec
 from cube.model.levels import OWNERSHIP
+from cube.model.network.certificates import ACCOUNT
+from cube.model.network.ingress import INGRESS_JOB, IngressSettings, ingress_job
 from cube.model.outcome import Rejected
 from cube.model.proxy_trust import RESERVED, is_trusted
-from cube.model.repository import Blob, PushedImage
-from cube.model.spec import MountSpec, MountType, PortSpec
-from cube.model.stored import StoredKind
-from cube.model.trust import TokenRole
+from cube.model.security.trust import TokenRole
+from cube.model.storage.stored_values import StoredKind
 from cube.sites.core.proxy_job import ACTOR, next_step
 from tests.builders import job
 from tests.fakes.mesh_cluster import MeshCluster, container

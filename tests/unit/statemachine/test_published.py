@@ -3,10 +3,10 @@
 from __future__ import annotations
 
 from cube.model import commands as c
+from cube.model.job import JobSpec, PortSpec, Protocol
 from cube.model.lifecycle import TaskState
-from cube.model.network import Mesh, MeshKind
+from cube.model.network.addressing import Mesh, MeshKind
 from cube.model.outcome import Outcome, PlanApplied, Rejected, RejectReason
-from cube.model.spec import JobSpec, PortSpec, Protocol
 from cube.statemachine.snapshot import dump, load
 from tests.builders import Machine, facts, group, job
 from tests.invariants import violations

@@ -7,9 +7,9 @@ import pytest
 from cube.model import commands as c
 from cube.model.cluster import MESSAGE_CHARS_MAX
 from cube.model.ids import NodeId, TaskId
+from cube.model.job import CheckSpec, CheckType
 from cube.model.lifecycle import Desired, Health, NodeStatus, TaskState
 from cube.model.outcome import Done, PlanApplied
-from cube.model.spec import CheckSpec, CheckType
 from cube.model.task import HISTORY_MAX, Task
 from tests.builders import Machine, group, job
 from tests.invariants import violations

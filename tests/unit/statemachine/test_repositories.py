@@ -6,9 +6,9 @@ import msgspec
 import pytest
 
 from cube.model import commands as c
+from cube.model.images.repository import BLOBS_MAX, Blob, PushedImage, Repository, short
+from cube.model.job import DriverName
 from cube.model.outcome import Done, Rejected, RejectReason
-from cube.model.repository import BLOBS_MAX, Blob, PushedImage, Repository, short
-from cube.model.spec import DriverName
 from cube.statemachine import snapshot
 from cube.statemachine.handlers import repositories
 from tests.builders import Machine, group, job

@@ -5,10 +5,10 @@ from __future__ import annotations
 import pytest
 
 from cube.model import commands as c
-from cube.model.cronrun import RunStatus
+from cube.model.cron_runs import RunStatus
 from cube.model.ids import JobId
+from cube.model.job import GroupSpec, JobSpec
 from cube.model.outcome import JobAccepted, Outcome, Rejected, RejectReason
-from cube.model.spec import GroupSpec, JobSpec
 from cube.statemachine.snapshot import digest, dump, load
 from cube.statemachine.specs import size_of
 from tests.builders import Machine, group, job

@@ -11,8 +11,7 @@ from cube.model import commands as c
 from cube.model.cluster import Job
 from cube.model.deployment import DeploymentStatus, DeploymentStep
 from cube.model.events import ConfigEvent, SecretEvent
-from cube.model.outcome import Done, JobAccepted, Outcome, Rejected, RejectReason, StoredAccepted
-from cube.model.spec import (
+from cube.model.job import (
     CronSpec,
     DockerOptions,
     JobSpec,
@@ -21,7 +20,8 @@ from cube.model.spec import (
     MountType,
     SecretRef,
 )
-from cube.model.stored import (
+from cube.model.outcome import Done, JobAccepted, Outcome, Rejected, RejectReason, StoredAccepted
+from cube.model.storage.stored_values import (
     NAMES_MAX,
     SEALED_BYTES_MAX,
     SECRET_BYTES_MAX,

@@ -8,7 +8,7 @@ from hypothesis import strategies as st
 
 from cube.model.ids import JobId, NodeId, TaskId
 from cube.model.tally import tally_of
-from cube.model.taskids import JobTaskIds, TaskIdSet
+from cube.model.task_ids import JobTaskIds, TaskIdSet
 from cube.statemachine.tables import JobIds, NodeIds
 from tests.builders import Machine, group, job
 

@@ -8,17 +8,17 @@ import msgspec
 import pytest
 
 from cube.model import commands as c
-from cube.model.certificates import Challenge, SiteCertificate
 from cube.model.cluster import TIME_OFF_MS, Job, Node
 from cube.model.ids import NodeId
+from cube.model.images.repository import Repository
+from cube.model.job import Overlap
+from cube.model.network.certificates import Challenge, SiteCertificate
 from cube.model.outcome import Done, Rejected
-from cube.model.repository import Repository
 from cube.model.restarts import AnnounceRestart
-from cube.model.spec import Overlap
-from cube.model.stored import Stored
+from cube.model.security.trust import GossipKey, TokenRecord, TokenRole, TrustState
+from cube.model.storage.stored_values import Stored
+from cube.model.storage.volumes import Volume
 from cube.model.task import Task
-from cube.model.trust import GossipKey, TokenRecord, TokenRole, TrustState
-from cube.model.volumes import Volume
 from cube.scheduler.cron import decided_again
 from cube.scheduler.plan import Scheduler
 from cube.statemachine.handlers.timekeeping import DUE, STAMPS, has_deadlines
@@ -211,7 +211,7 @@ def test_every_time_in_the_state_is_known_to_it() -> None:
 
     def walk(info: object) -> None:
         if isinstance(info, msgspec.inspect.StructType):
-            if info.cls in seen or info.cls.__module__ == "cube.model.spec":
+            if info.cls in seen or info.cls.__module__ == "cube.model.job":
                 return
             seen.add(info.cls)
             for field in info.fields:

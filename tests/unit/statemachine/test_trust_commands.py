@@ -10,7 +10,7 @@ from cube.model import commands as c
 from cube.model.ids import NodeId
 from cube.model.lifecycle import NodeStatus
 from cube.model.outcome import Done, NodeRegistered, Rejected, RejectReason
-from cube.model.trust import (
+from cube.model.security.trust import (
     BACKDATE_MS,
     GOSSIP_KEYS_MAX,
     NODE_CERTIFICATE_MS,

@@ -11,7 +11,7 @@ from hypothesis import strategies as st
 
 from cube.model.errors import BadPacket
 from cube.model.ids import ClusterId, NodeId
-from cube.model.trust import CertificateIdentity, NodeRole
+from cube.model.security.trust import CertificateIdentity, NodeRole
 from cube.trust.adapters.authority import (
     NAMES_MAX,
     fingerprint,

@@ -10,12 +10,12 @@ import pytest
 from cube.api.auth import CallerKind, identify
 from cube.host import entropy
 from cube.host.file_disk import FileDisk
-from cube.model import codec
 from cube.model import commands as c
+from cube.model.encoding import codec
 from cube.model.ids import ClusterId, CommandId, NodeId
-from cube.model.jointokens import JOIN_LIFETIME_MS
 from cube.model.outcome import Done
-from cube.model.trust import (
+from cube.model.security.join_tokens import JOIN_LIFETIME_MS
+from cube.model.security.trust import (
     NodeKeys,
     format_api_token,
     format_join_token,

@@ -11,12 +11,18 @@ import pytest
 
 from cube.model import commands as c
 from cube.model.cluster import ClusterState
+from cube.model.diagnostics.log_throttle import TELL_EVERY_MS
 from cube.model.errors import BadPacket, OutcomeUnknown, Unavailable
 from cube.model.ids import ClusterId, NodeId
 from cube.model.lifecycle import NodeStatus
-from cube.model.log_throttle import TELL_EVERY_MS
 from cube.model.outcome import Done
-from cube.model.trust import CertificateIdentity, JoinToken, NodeKeys, NodeRole, secret_hash
+from cube.model.security.trust import (
+    CertificateIdentity,
+    JoinToken,
+    NodeKeys,
+    NodeRole,
+    secret_hash,
+)
 from cube.ports.trust import EnrolGrant, EnrolRefusal, EnrolRequest, RefusalCode
 from cube.trust.adapters.authority import X509Certificates, make_ca, read_node_certificate
 from cube.trust.adapters.envelope import open_envelope, seal_envelope

@@ -13,7 +13,7 @@ import pytest
 
 from cube.model.errors import BadPacket, Unavailable
 from cube.model.ids import ClusterId, NodeId
-from cube.model.trust import CertificateIdentity, NodeRole
+from cube.model.security.trust import CertificateIdentity, NodeRole
 from cube.trust.adapters import tls
 from cube.trust.adapters.authority import issue, make_ca, make_key, make_request
 from cube.trust.adapters.tls import NodeTls, ca_only_context, unverified_context

@@ -9,7 +9,7 @@ import pytest
 
 from cube.model.errors import BadPacket, Unavailable
 from cube.model.ids import ClusterId, NodeId
-from cube.model.trust import BACKDATE_MS, NODE_CERTIFICATE_MS, NodeCertificate, NodeRole
+from cube.model.security.trust import BACKDATE_MS, NODE_CERTIFICATE_MS, NodeCertificate, NodeRole
 from cube.trust.joining import certificates
 from cube.trust.joining.certificates import Renewal
 from tests.virtual_time import VirtualClock, run_virtual

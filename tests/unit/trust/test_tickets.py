@@ -5,8 +5,8 @@ from __future__ import annotations
 import msgspec
 
 from cube.model.commands import CreateToken
+from cube.model.security.trust import TOKEN_KEY_BYTES, TokenRecord, TokenRole
 from cube.model.task import Task
-from cube.model.trust import TOKEN_KEY_BYTES, TokenRecord, TokenRole
 from cube.trust.adapters.tickets import Ed25519Tickets, token_key
 
 SECRET = b"s" * 32

@@ -7,7 +7,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from cube.model.ids import ClusterId, NodeId
-from cube.model.trust import (
+from cube.model.security.trust import (
     ApiToken,
     CertificateIdentity,
     JoinToken,

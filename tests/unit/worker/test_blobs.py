@@ -27,10 +27,10 @@ from cube.images.core.blob_placement import (
 )
 from cube.model import commands as c
 from cube.model.cluster import ClusterState
+from cube.model.diagnostics.node_gc import DiskRoom
 from cube.model.ids import NodeId
+from cube.model.images.repository import Blob
 from cube.model.lifecycle import NodeStatus
-from cube.model.node_gc import DiskRoom
-from cube.model.repository import Blob
 from tests.builders import TERM, World, node_facts
 
 NODES = [NodeId(f"node-{number}") for number in range(10)]

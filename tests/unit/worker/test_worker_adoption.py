@@ -10,13 +10,13 @@ import pytest
 from cube.model import commands as c
 from cube.model.cluster import ClusterState
 from cube.model.ids import TaskId
-from cube.model.launch import Observation, RunState
-from cube.model.lifecycle import Health, NodeStatus, TaskState
-from cube.model.spec import (
+from cube.model.job import (
     CheckSpec,
     CheckType,
     JobType,
 )
+from cube.model.launch import Observation, RunState
+from cube.model.lifecycle import Health, NodeStatus, TaskState
 from cube.statemachine.draft import Draft
 from tests.fakes.driver import FakeDriver, FakeHost
 from tests.fakes.worker_world import CLUSTER, NODE, World, history, in_world

@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 from cube.model import commands as c
+from cube.model.job import RestartCondition, RestartPolicy
 from cube.model.lifecycle import RESTART_ASKED, Desired, TaskState
-from cube.model.spec import RestartCondition, RestartPolicy
 from cube.worker.core.settings import WorkerSettings
 from tests.fakes.worker_world import NODE, World, in_world
 from tests.virtual_time import VirtualClock

@@ -2,13 +2,13 @@
 
 from __future__ import annotations
 
-from cube.model.lifecycle import Health, TaskState
-from cube.model.spec import (
+from cube.model.job import (
     CheckSpec,
     CheckType,
     OnCheckFailure,
     PortSpec,
 )
+from cube.model.lifecycle import Health, TaskState
 from tests.fakes.worker_world import PORTS, World, in_world, tcp_check
 from tests.virtual_time import VirtualClock
 

@@ -8,8 +8,8 @@ import msgspec
 import pytest
 
 from cube.model import commands as c
+from cube.model.job import CheckSpec, JobType
 from cube.model.lifecycle import Health, TaskState
-from cube.model.spec import CheckSpec, JobType
 from tests.fakes.worker_world import NODE, PORTS, World, in_world, tcp_check
 
 S = TaskState

@@ -16,8 +16,8 @@ from cube.images.core.image_gc import (
     ImageSettings,
     room_wanted_bytes,
 )
-from cube.model.images import ImagePulled, ImageSeen, canonical, repository
-from cube.model.node_gc import DiskRoom, ImageVerdict
+from cube.model.diagnostics.node_gc import DiskRoom, ImageVerdict
+from cube.model.images.references import ImagePulled, ImageSeen, canonical, repository
 from tests.examples import examples
 
 DAY_MS = 86_400_000

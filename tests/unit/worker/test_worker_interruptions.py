@@ -5,10 +5,10 @@ from __future__ import annotations
 import pytest
 
 from cube.model.ids import TaskId
+from cube.model.job import JobType, RestartCondition, RestartPolicy
 from cube.model.launch import Observation, RunState
 from cube.model.lifecycle import INTERRUPTED, TaskState
 from cube.model.reasons import with_exit_code
-from cube.model.spec import JobType, RestartCondition, RestartPolicy
 from cube.worker.core.adopt import local_of
 from cube.worker.core.endings import cause_of
 from cube.worker.core.inputs import AssignedTask

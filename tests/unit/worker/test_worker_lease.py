@@ -6,9 +6,9 @@ import pytest
 
 from cube.model import commands as c
 from cube.model.ids import TaskId
+from cube.model.job import OnPartition, RestartPolicy
 from cube.model.launch import LaunchLease, RunState
 from cube.model.lifecycle import NodeStatus, TaskState
-from cube.model.spec import OnPartition, RestartPolicy
 from tests.fakes.worker_world import NODE, World, history, in_world
 from tests.virtual_time import VirtualClock
 

@@ -6,14 +6,14 @@ import msgspec
 import pytest
 
 from cube.model import commands as c
-from cube.model.launch import RunState
-from cube.model.lifecycle import Health, NodeStatus, TaskState
-from cube.model.resources import Resources
-from cube.model.spec import (
+from cube.model.job import (
     JobType,
     RestartCondition,
     RestartPolicy,
 )
+from cube.model.launch import RunState
+from cube.model.lifecycle import Health, NodeStatus, TaskState
+from cube.model.resources import Resources
 from cube.worker.core.local_task import Phase
 from cube.worker.core.settings import WorkerSettings
 from tests.fakes.driver import FakeDriver, FakeHost

@@ -5,9 +5,9 @@ from __future__ import annotations
 import msgspec
 
 from cube.model.ids import TaskId
+from cube.model.job import DockerOptions, Ulimit
 from cube.model.launch import Observation, RunState
 from cube.model.resources import Resources
-from cube.model.spec import DockerOptions, Ulimit
 from cube.worker.core.endings import cause_of
 from cube.worker.core.local_task import Cause
 from tests.unit.worker.test_worker_parts import launch_of

@@ -9,9 +9,9 @@ import msgspec
 
 from cube.model.commands import TaskReport
 from cube.model.ids import ClusterId, JobId, NodeId, TaskId
+from cube.model.job import CheckSpec, CheckType, GroupSpec, JobType, Protocol
 from cube.model.launch import Observation, RunState
 from cube.model.lifecycle import Desired, TaskState
-from cube.model.spec import CheckSpec, CheckType, GroupSpec, JobType, Protocol
 from cube.model.task import Task, TaskPort
 from cube.worker.core import inputs as i
 from cube.worker.core import instructions as do

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from cube.model import commands as c
 from cube.model.ids import TaskId
+from cube.model.job import DockerOptions, DriverName
 from cube.model.lifecycle import PARTNER_CHANGED, TaskState
-from cube.model.spec import DockerOptions, DriverName
 from tests import builders
 from tests.fakes.worker_world import NODE, World, in_world
 from tests.virtual_time import VirtualClock

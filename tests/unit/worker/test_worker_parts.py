@@ -8,9 +8,7 @@ import msgspec
 import pytest
 
 from cube.model.ids import ClusterId, NodeId, TaskId
-from cube.model.launch import Launch, LaunchFile, LaunchNetwork, LaunchValue
-from cube.model.lifecycle import Health, TaskState
-from cube.model.spec import (
+from cube.model.job import (
     CheckSpec,
     CheckType,
     DockerOptions,
@@ -21,7 +19,9 @@ from cube.model.spec import (
     RestartPolicy,
     SecretRef,
 )
-from cube.model.stored import StoredKind, StoredRef
+from cube.model.launch import Launch, LaunchFile, LaunchNetwork, LaunchValue
+from cube.model.lifecycle import Health, TaskState
+from cube.model.storage.stored_values import StoredKind, StoredRef
 from cube.model.task import HistoryEntry, TaskPort
 from cube.worker.core.health import (
     CheckState,

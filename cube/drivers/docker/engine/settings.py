@@ -14,7 +14,7 @@ class DockerSettings(msgspec.Struct, frozen=True, kw_only=True):
     """`host` None: DOCKER_HOST and its companions, else the default socket."""
 
     host: str | None = None
-    allow: tuple[str, ...] = ()  # of cube.model.allowed.ALLOW_WORDS
+    allow: tuple[str, ...] = ()  # of cube.model.security.privileges.ALLOW_WORDS
     call_timeout_ms: int = 30_000  # create and start under load take seconds; longer is a hang
     ping_timeout_ms: int = 2_000  # an engine that is well answers a ping in about a millisecond
     pull_timeout_ms: int = 600_000

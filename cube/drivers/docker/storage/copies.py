@@ -1,4 +1,4 @@
-"""Copy a task's writable files into their volumes before it starts. See cube.model.copies."""
+"""Copy a task's writable files into their volumes before it starts. See cube.model.storage.copies."""
 
 from __future__ import annotations
 
@@ -21,7 +21,10 @@ from cube.drivers.docker.labels import Marks
 from cube.drivers.docker.storage.files import DIRECTORY, stat_path
 from cube.drivers.docker.storage.scratch import UNREADABLE, Entry, read_entry, scratch_container
 from cube.drivers.task_files import Owner
-from cube.model.copies import (
+from cube.model.errors import DriverFailed
+from cube.model.job import MountSpec, MountType
+from cube.model.launch import Launch, LaunchFile
+from cube.model.storage.copies import (
     FILE_BYTES_MAX,
     MANIFEST,
     MANIFEST_BYTES_MAX,
@@ -36,9 +39,6 @@ from cube.model.copies import (
     parse_manifest,
     volume_at,
 )
-from cube.model.errors import DriverFailed
-from cube.model.launch import Launch, LaunchFile
-from cube.model.spec import MountSpec, MountType
 
 log = logging.getLogger(__name__)
 

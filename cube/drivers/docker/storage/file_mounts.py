@@ -14,9 +14,9 @@ from cube.drivers.docker.storage.copies import copy_files
 from cube.drivers.docker.storage.files import owner_of, read_accounts
 from cube.drivers.docker.storage.scratch import scratch_container
 from cube.drivers.task_files import PASSED_BY_ALL, PASSED_BY_US, Owner, TaskFiles
-from cube.model.copies import is_file_volume
+from cube.model.job import ID_MAX, MountSpec, MountType
 from cube.model.launch import Launch
-from cube.model.spec import ID_MAX, MountSpec, MountType
+from cube.model.storage.copies import is_file_volume
 
 _IDS = re.compile(r"([0-9]{1,10})(?::([0-9]{1,10}))?")
 OWNERS_CACHED_MAX = 256

@@ -27,8 +27,8 @@ from cube.drivers.docker.labels import Marks, Raw
 from cube.drivers.docker.storage.scratch import read_entry
 from cube.model.errors import DriverFailed
 from cube.model.ids import TaskId
+from cube.model.job import ID_MAX
 from cube.model.sessions import IS_NO_DIRECTORY, ExecOutput, FileOrder, FileOwner
-from cube.model.spec import ID_MAX
 from cube.ports.session import Session
 
 SILENCE_S = 120.0  # the engine reads or writes a piece in far less; so long a silence is a hang

@@ -8,9 +8,9 @@ import docker.errors
 
 from cube.drivers.docker.engine.engine import Client
 from cube.drivers.docker.labels import LABEL_APP, Marks
-from cube.model import allowed
 from cube.model.errors import DriverFailed
 from cube.model.launch import Launch
+from cube.model.security import privileges as allowed
 
 VOLUMES_MAX = 10_000  # told of one engine
 

@@ -6,7 +6,7 @@ the address of who asks, since names depend on it; each answer gets this node's 
 
 from __future__ import annotations
 
-from cube.model.network import gateway
+from cube.model.network.addressing import gateway
 from cube.network.adapters.linux.names import Names
 from cube.network.core.values import NodeNetwork
 

@@ -10,7 +10,7 @@ import socket
 from pathlib import Path
 
 from cube.model.errors import Unavailable
-from cube.model.network import Firewall
+from cube.model.network.addressing import Firewall
 from cube.network.adapters.linux.names import ACCEPTED, Names
 from cube.network.adapters.linux.tools import attempt, find
 from cube.network.core.values import Endpoint, NodeNetwork

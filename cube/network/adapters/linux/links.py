@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator, Mapping
 from dataclasses import dataclass, field
 
-from cube.model.network import Transport, gateway, node_network, services_network
+from cube.model.network.addressing import Transport, gateway, node_network, services_network
 from cube.network.adapters.linux.names import Names, mac
 from cube.network.core.values import NodeNetwork, Peer
 

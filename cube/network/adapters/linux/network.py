@@ -16,7 +16,7 @@ import msgspec
 
 from cube.model.errors import Unavailable
 from cube.model.ids import TaskId
-from cube.model.network import RANGES, Mesh, MeshKind, Transport, gateway, probe_address
+from cube.model.network.addressing import RANGES, Mesh, MeshKind, Transport, gateway, probe_address
 from cube.network.adapters.linux import host, ip_output, links, rules, tunnel, wg
 from cube.network.adapters.linux.identity import TaskIdentities
 from cube.network.adapters.linux.names import Names

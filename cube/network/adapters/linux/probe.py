@@ -15,7 +15,7 @@ from collections.abc import Callable, Collection
 from concurrent.futures import ThreadPoolExecutor
 
 from cube.model.errors import Unavailable
-from cube.model.network import Firewall, gateway, probe_address
+from cube.model.network.addressing import Firewall, gateway, probe_address
 from cube.network.adapters.linux import host
 from cube.network.adapters.linux.dns_fallback import NAMES_PORT
 from cube.network.adapters.linux.names import Names

@@ -8,7 +8,7 @@ import re
 from collections.abc import Iterable, Iterator
 
 from cube.model.errors import Unavailable
-from cube.model.network import RANGES
+from cube.model.network.addressing import RANGES
 from cube.network.adapters.linux.tools import attempt
 
 ROUTES = (

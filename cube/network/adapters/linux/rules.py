@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 from dataclasses import dataclass
 
-from cube.model.network import (
+from cube.model.network.addressing import (
     Transport,
     gateway,
     node_network,

@@ -5,8 +5,8 @@ from __future__ import annotations
 from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import dataclass
 
-from cube.model.network import gateway, node_network
-from cube.model.spec import Protocol
+from cube.model.job import Protocol
+from cube.model.network.addressing import gateway, node_network
 from cube.network.adapters.linux.links import remote
 from cube.network.adapters.linux.names import Names, mac
 from cube.network.core.values import (

@@ -10,7 +10,7 @@ import socket
 from pathlib import Path
 
 from cube.model.errors import Unavailable
-from cube.model.network import MeshKind
+from cube.model.network.addressing import MeshKind
 from cube.network.adapters.linux.tools import attempt, find, run
 
 # Debian 12's wireguard-go asks for none, and loses thousands of packets a second for it.

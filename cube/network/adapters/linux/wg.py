@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 
-from cube.model.network import node_network
+from cube.model.network.addressing import node_network
 from cube.network.adapters.linux.links import NOWHERE, remote
 from cube.network.core.values import NodeNetwork
 

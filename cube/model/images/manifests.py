@@ -10,7 +10,7 @@ import re
 
 import msgspec
 
-from cube.model.repository import BLOB_DIGEST, BLOBS_MAX, Blob
+from cube.model.images.repository import BLOB_DIGEST, BLOBS_MAX, Blob
 
 OCI_IMAGE = "application/vnd.oci.image.manifest.v1+json"
 OCI_INDEX = "application/vnd.oci.image.index.v1+json"

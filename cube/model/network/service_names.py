@@ -6,8 +6,8 @@ import re
 
 import msgspec
 
-from cube.model.addresses import PORT_MAX
-from cube.model.spec import DriverName, GroupSpec, JobSpec
+from cube.model.job import DriverName, GroupSpec, JobSpec
+from cube.model.parsing.addresses import PORT_MAX
 from cube.model.units import whole_number
 
 _LABEL = r"[A-Za-z0-9_]([A-Za-z0-9_-]{0,61}[A-Za-z0-9_])?"

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import assert_never
 
-from cube.model.spec import CheckSpec, CheckType, DriverName
+from cube.model.job import CheckSpec, CheckType, DriverName
 from cube.model.task import TaskPort
 
 ASKED_CHARS_MAX = 80  # of a path or command there: enough to find it in the job file

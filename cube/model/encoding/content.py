@@ -14,7 +14,7 @@ from typing import Any, NamedTuple
 
 import msgspec
 
-from cube.model import codec
+from cube.model.encoding import codec
 
 _PLAIN = frozenset((str, int, bool, bytes, float, type(None)))
 

@@ -6,8 +6,8 @@ from collections.abc import Mapping
 
 from cube.model.cluster import ClusterState
 from cube.model.ids import JobId, NodeId
+from cube.model.storage.volumes import Volume, retired_id, volumes_of
 from cube.model.units import listed
-from cube.model.volumes import Volume, retired_id, volumes_of
 
 NAMES_SHOWN_MAX = 5
 WARNINGS_MAX = 10

@@ -5,7 +5,7 @@ from __future__ import annotations
 import msgspec
 
 from cube.model.cluster import JobVersion
-from cube.model.explain import Explanation
+from cube.model.diagnostics.explain import Explanation
 from cube.model.outcome import Outcome
 
 

@@ -18,8 +18,8 @@ from collections.abc import Iterable
 
 import msgspec
 
-from cube.model.spec import MOUNTS_MAX, MountSpec, MountType
-from cube.model.volumes import plain_path
+from cube.model.job import MOUNTS_MAX, MountSpec, MountType
+from cube.model.storage.volumes import plain_path
 
 # A single file is bind-mounted by its path on the host. A task that could mount the same volume as a
 # directory could replace the file with a link to any path of the host, so their names are reserved.

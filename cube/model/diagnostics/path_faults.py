@@ -8,7 +8,7 @@ import msgspec
 
 from cube.model.cluster import ClusterState, Node, in_mesh
 from cube.model.lifecycle import NodeStatus
-from cube.model.network import Firewall, PathReport
+from cube.model.network.addressing import Firewall, PathReport
 from cube.model.units import listed
 
 NAMED_MAX = 3  # nodes in one sentence

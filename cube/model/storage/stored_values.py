@@ -10,7 +10,7 @@ from collections.abc import Iterator
 
 import msgspec
 
-from cube.model.spec import GroupSpec, JobSpec, MountType, SecretRef
+from cube.model.job import GroupSpec, JobSpec, MountType, SecretRef
 
 NAME = re.compile(r"[A-Za-z0-9]([A-Za-z0-9._-]{0,126}[A-Za-z0-9])?")
 # Secrets only: the certificate and key of a site, by its host. Jobs cannot name them.

@@ -151,7 +151,7 @@ class MountSpec(msgspec.Struct, frozen=True):
     """`mode`, `uid` and `gid` are of the file of a secret or config. None: whoever the task runs as.
     `target` is the file's name, with a process. `shared`: all tasks of the job that mount it are on the
     node where it is. `create`, of a bind mount: the directory is made where it is missing, and the slot
-    stays on that node. `copy_to`, of a secret or config: see cube.model.copies."""
+    stays on that node. `copy_to`, of a secret or config: see cube.model.storage.copies."""
 
     type: MountType
     target: str
@@ -248,7 +248,7 @@ class Ulimit(msgspec.Struct, frozen=True):
 
 class DockerOptions(msgspec.Struct, frozen=True):
     """What only the docker driver understands. Empty means: the engine's default. Capabilities are those
-    of cube.model.allowed, less `cap_drop` ("ALL": all), and `cap_add`."""
+    of cube.model.security.privileges, less `cap_drop` ("ALL": all), and `cap_add`."""
 
     init: bool = True  # as process 1 a program that handles no SIGTERM would ignore it
     privileged: bool = False
@@ -276,7 +276,7 @@ class DockerOptions(msgspec.Struct, frozen=True):
     dns_search: tuple[str, ...] = ()
     domainname: str = ""
     device_cgroup_rules: tuple[str, ...] = ()
-    # Namespaces: of its own, or "host" (cube.model.allowed).
+    # Namespaces: of its own, or "host" (cube.model.security.privileges).
     pid: str = ""
     ipc: str = ""  # also private, shareable, none
     uts: str = ""
@@ -323,7 +323,7 @@ class GroupSpec(msgspec.Struct, frozen=True):
     everywhere: bool = (
         False  # of a service: one task on each node that suits; `count` means nothing
     )
-    # Variables beside `env` whose value is a service's address (cube.model.servicename): `db.5432`.
+    # Variables beside `env` whose value is a service's address (cube.model.network.service_names): `db.5432`.
     env_services: dict[str, str] = {}
 
     @property

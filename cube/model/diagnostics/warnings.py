@@ -7,10 +7,10 @@ from __future__ import annotations
 
 from collections.abc import Callable
 
-from cube.model.spec import DriverName, GroupSpec, JobSpec, SecretRef, UpdateOrder
-from cube.model.treeread import join
+from cube.model.job import DriverName, GroupSpec, JobSpec, SecretRef, UpdateOrder
+from cube.model.parsing.tree_reader import join
+from cube.model.storage.volumes import shared_by
 from cube.model.units import listed
-from cube.model.volumes import shared_by
 
 # Those under which services that programs call are common; nearly any word is a domain by now.
 _TOP_LEVEL_DOMAINS = frozenset(

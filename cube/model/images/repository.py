@@ -11,7 +11,7 @@ from typing import Protocol
 
 import msgspec
 
-from cube.model.images import DEFAULT_REGISTRY, PATH_PART, digest_in
+from cube.model.images.references import DEFAULT_REGISTRY, PATH_PART, digest_in
 
 REPOSITORY = re.compile(rf"{PATH_PART}(?:/{PATH_PART})*")
 REPOSITORY_CHARS_MAX = 255

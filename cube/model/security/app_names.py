@@ -1,4 +1,4 @@
-"""Everything outside its own tasks that a job spec refers to, as names of cube.model.apps.
+"""Everything outside its own tasks that a job spec refers to, as names of cube.model.security.apps.
 
 tests/unit/statemachine/test_apps.py fails when a spec gets a field that is neither read here nor listed
 there as harmless.
@@ -9,14 +9,14 @@ from __future__ import annotations
 import re
 from collections.abc import Iterator
 
-from cube.model.allowed import asks
-from cube.model.apps import NODE_IMAGES, NameKind
-from cube.model.images import DEFAULT_REGISTRY, canonical, repository, split_registry
-from cube.model.ingress import sites_of
-from cube.model.repository import split_own
-from cube.model.servicename import split
-from cube.model.spec import DriverName, GroupSpec, JobSpec, MountType, Protocol
-from cube.model.stored import refs_of
+from cube.model.images.references import DEFAULT_REGISTRY, canonical, repository, split_registry
+from cube.model.images.repository import split_own
+from cube.model.job import DriverName, GroupSpec, JobSpec, MountType, Protocol
+from cube.model.network.ingress import sites_of
+from cube.model.network.service_names import split
+from cube.model.security.apps import NODE_IMAGES, NameKind
+from cube.model.security.privileges import asks
+from cube.model.storage.stored_values import refs_of
 
 PRIORITY_MAX = 50  # the default; a higher priority preempts the tasks of other jobs
 # These need no grant. Nodes believe a registry that says that a job may have an image, so a registry

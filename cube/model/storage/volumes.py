@@ -17,7 +17,7 @@ from collections.abc import Sequence
 import msgspec
 
 from cube.model.ids import JobId, NodeId
-from cube.model.spec import DriverName, GroupSpec, JobSpec, MountSpec, MountType
+from cube.model.job import DriverName, GroupSpec, JobSpec, MountSpec, MountType
 
 
 class Volume(msgspec.Struct, frozen=True, kw_only=True, gc=False):

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from collections.abc import Collection, Sequence
 
-from cube.model.spec import ID_MAX, PARTNER_MODE, DockerOptions, MountSpec, MountType
+from cube.model.job import ID_MAX, PARTNER_MODE, DockerOptions, MountSpec, MountType
 from cube.model.units import whole_number
 
 # In the order in which they are named to people.

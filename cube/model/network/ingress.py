@@ -6,9 +6,8 @@ from typing import NamedTuple
 
 import msgspec
 
-from cube.model.images import DEFAULT_REGISTRY
-from cube.model.resources import Resources
-from cube.model.spec import (
+from cube.model.images.references import DEFAULT_REGISTRY
+from cube.model.job import (
     CheckSpec,
     CheckType,
     DriverName,
@@ -19,6 +18,7 @@ from cube.model.spec import (
     Protocol,
     UpdatePolicy,
 )
+from cube.model.resources import Resources
 
 INGRESS_JOB = "cube-ingress"
 INGRESS_GROUP = "proxy"

@@ -12,7 +12,7 @@ import re
 
 import msgspec
 
-from cube.model.allowed import ALLOW_WORDS
+from cube.model.security.privileges import ALLOW_WORDS
 
 APPS_MAX = 500
 NAMES_PER_APP_MAX = 1_000  # owned, and as many granted: they are in every snapshot

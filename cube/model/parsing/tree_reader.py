@@ -17,7 +17,7 @@ from typing import TypeVar
 
 from cube.model import units
 from cube.model.errors import BadConfig, ConfigError
-from cube.model.treetext import FILE, INT_DIGITS_MAX, RepeatedKeys
+from cube.model.parsing.tree_text import FILE, INT_DIGITS_MAX, RepeatedKeys
 
 ERRORS_MAX = 200  # of one file: the answer to a hostile file stays small
 INTEGER_MAX = (1 << 63) - 1  # what the codec and every engine can carry

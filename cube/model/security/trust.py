@@ -15,8 +15,8 @@ import re
 import msgspec
 
 from cube.model.ids import ClusterId, NodeId
-from cube.model.jointokens import PERMANENT, JoinTokenRecord
-from cube.model.rotation import CaRotation, RotationPhase
+from cube.model.security.join_tokens import PERMANENT, JoinTokenRecord
+from cube.model.security.rotation import CaRotation, RotationPhase
 
 KEY_BYTES = 32  # AES-256; also of an API token's secret
 SHARED_SECRET_CHARS_MIN = 32  # of [cluster] secret_file: nobody may guess it offline
@@ -69,7 +69,7 @@ class TokenRecord(msgspec.Struct, frozen=True, kw_only=True):
     expires_at_ms: int | None = None
     description: str = ""
     key: bytes = b""
-    app: str = ""  # limits the token to this application (cube.model.apps)
+    app: str = ""  # limits the token to this application (cube.model.security.apps)
 
     def __repr__(self) -> str:
         return f"TokenRecord({self.id}, {self.role})"
