@@ -12,26 +12,26 @@ from collections.abc import Callable
 from contextlib import AsyncExitStack
 
 from cube.agent.base import Base
-from cube.agent.beating import standing
-from cube.agent.diagnosis import diagnose
 from cube.agent.drivers import make_drivers, own_registry, permit
-from cube.agent.ending import removed
+from cube.agent.duplicate_identity import end_of_twins
 from cube.agent.host import NodeHost
 from cube.agent.images import NodeImages
 from cube.agent.joining import Joining
-from cube.agent.keeping_keys import KeyKeeping, watch_certificates
+from cube.agent.keys import KeyKeeping, watch_certificates
 from cube.agent.listening import ApiServer
-from cube.agent.measuring import Measuring
+from cube.agent.metrics import Measuring
 from cube.agent.network import NodeNetworking
 from cube.agent.node import Loops, Node
 from cube.agent.peers import PeerDesk
-from cube.agent.real import RealOutside, make_access, make_log, make_outside
+from cube.agent.real_dependencies import RealOutside, make_access, make_log, make_outside
 from cube.agent.registry import RegistryPort
-from cube.agent.reloading import adopted
 from cube.agent.removal import until_removed
+from cube.agent.runtime.diagnosis import diagnose
+from cube.agent.runtime.fatal_errors import removed
+from cube.agent.runtime.reloading import adopted
+from cube.agent.runtime.watchdog import standing
 from cube.agent.sites import sealing_certificates
 from cube.agent.states import keep_state, make_state_keeper
-from cube.agent.twin import end_of_twins
 from cube.api.app import make_app
 from cube.api.call import Api, ApiSettings
 from cube.cluster.adapters.http_peers import HttpPeers

@@ -10,9 +10,9 @@ from collections.abc import Callable
 import msgspec
 
 from cube.agent.base import Base
-from cube.agent.ending import Ended, copied
 from cube.agent.first_certificate import FirstCertificate
-from cube.agent.recovery import RAFT, replayed
+from cube.agent.offline.recovery import RAFT, replayed
+from cube.agent.runtime.fatal_errors import Ended, copied
 from cube.agent.trust import check_cluster
 from cube.cluster.proposer import Proposer
 from cube.config import Config

@@ -13,9 +13,9 @@ from asyncio import sslproto
 
 from aiohttp import web
 
-from cube.agent.garbage import give_back_memory
-from cube.api.connection_guard import HEADER_S, ConnectionGuard
-from cube.api.connection_limits import ConnectionLimits, bounds_of
+from cube.agent.runtime.gc_tuning import give_back_memory
+from cube.api.limits.connection_guard import HEADER_S, ConnectionGuard
+from cube.api.limits.connection_limits import ConnectionLimits, bounds_of
 from cube.config.settings import BindSection
 from cube.host import descriptors
 from cube.host.accepting import Acceptor

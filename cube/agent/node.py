@@ -15,10 +15,10 @@ from typing import Any
 import msgspec
 
 import cube
-from cube.agent.measuring import Measuring
+from cube.agent.dependencies import Outside
+from cube.agent.metrics import Measuring
 from cube.agent.node_gc import image_settings, make_node_gc
-from cube.agent.outside import Outside
-from cube.api.handlers.raft_snapshot import encoded
+from cube.api.handlers.cluster.raft_snapshot import encoded
 from cube.asyncutil.loop_supervisor import LoopSupervisor
 from cube.cluster.backups import BackupLoop
 from cube.cluster.gossip_loop import GossipLoop

@@ -12,18 +12,18 @@ import sys
 from collections.abc import Mapping
 from pathlib import Path
 
+from cube.agent.addresses import SystemHost, find_place, read_home
 from cube.agent.agent import Agent
-from cube.agent.beating import beat
 from cube.agent.cluster_view import ClusterView
-from cube.agent.diagnosis import keep_recent_log
 from cube.agent.drivers import TASKS_DIRECTORY, told_of_processes
-from cube.agent.ending import EXIT_FAILED, EXIT_TOO_OLD, EXIT_USAGE, Ended
-from cube.agent.garbage import collect_frozen, keep_collections_short
 from cube.agent.images import DIRECTORY as BLOBS_DIRECTORY
-from cube.agent.logs import complain, configure_logging
-from cube.agent.recovery import RAFT
-from cube.agent.reloading import adopted, changes
-from cube.agent.whereabouts import SystemHost, find_place, read_home
+from cube.agent.offline.recovery import RAFT
+from cube.agent.runtime.diagnosis import keep_recent_log
+from cube.agent.runtime.fatal_errors import EXIT_FAILED, EXIT_TOO_OLD, EXIT_USAGE, Ended
+from cube.agent.runtime.gc_tuning import collect_frozen, keep_collections_short
+from cube.agent.runtime.logs import complain, configure_logging
+from cube.agent.runtime.reloading import adopted, changes
+from cube.agent.runtime.watchdog import beat
 from cube.asyncutil.switch_interval import use_short_switch_interval
 from cube.cluster.planned_restart import announce_restart
 from cube.config import Config, load
@@ -47,7 +47,7 @@ _log = logging.getLogger("cube")
 
 def run(config_file: str | None, flags: Mapping[str, object]) -> int:
     """The exit code. The agent ran until SIGTERM or SIGINT (0), could not start or died (1), its
-    configuration is wrong (2), or only a person can mend it (FINAL in cube.agent.ending)."""
+    configuration is wrong (2), or only a person can mend it (FINAL in cube.agent.runtime.fatal_errors)."""
     manager = ServiceManager(os.environ)
     try:
         said = load(config_file, os.environ, flags)

@@ -7,7 +7,7 @@ import functools
 import cube
 from cube.agent.base import Base
 from cube.agent.node import Node
-from cube.api.handlers.raft_snapshot import encoded
+from cube.api.handlers.cluster.raft_snapshot import encoded
 from cube.cluster.state_digests import StateDigests
 from cube.cluster.state_repair import StateRepair, Surroundings
 from cube.host.file_disk import write_atomically

@@ -12,7 +12,7 @@ from pathlib import Path
 import msgspec
 from aiohttp import web
 
-from cube.agent.ending import EXIT_FOREIGN_DATA, Ended
+from cube.agent.runtime.fatal_errors import EXIT_FOREIGN_DATA, Ended
 from cube.api.lookup import NodesAt
 from cube.api.node_connector import NodeConnector
 from cube.cluster.cluster_clock import ClusterClock
@@ -137,7 +137,7 @@ class NodeTrust:
         return read_node_certificate(data.decode("ascii", "replace"))
 
     def node_of(self, request: web.BaseRequest) -> CertificateIdentity | None:
-        """See cube.api.auth.Access."""
+        """See cube.api.security.auth.Access."""
         shown = request.get_extra_info("ssl_object")
         if shown is None or not shown.getpeercert():
             return None

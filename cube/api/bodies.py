@@ -11,9 +11,9 @@ from typing import Annotated, TypeVar, get_args, get_type_hints
 import msgspec
 from aiohttp import web
 
-from cube.api.auth import Role
 from cube.api.call import JSON, Call, Kind
 from cube.api.errors import Problem, did_you_mean, job_problem
+from cube.api.security.auth import Role
 from cube.model.errors import BadConfig
 from cube.model.views.answers import ProblemError
 

@@ -14,14 +14,15 @@ from collections.abc import Awaitable, Callable, Iterator
 import msgspec
 from aiohttp import web
 
-from cube.api import audit, tracing
-from cube.api.auth import FORWARDED, CallerKind, identity_of, share_of
-from cube.api.browsers import PREFLIGHT, check_browser, cross_origin, token_offered
+from cube.api import tracing
 from cube.api.call import Api, Call, Kind, Reply, Route
-from cube.api.connection_guard import guard_of
 from cube.api.errors import IN_SHORT, Problem, problem_of, short_of
+from cube.api.limits.connection_guard import guard_of
+from cube.api.limits.shares import Lane
 from cube.api.registry_errors import answer_refusal, is_registrys
-from cube.api.shares import Lane
+from cube.api.security import audit
+from cube.api.security.auth import FORWARDED, CallerKind, identity_of, share_of
+from cube.api.security.browsers import PREFLIGHT, check_browser, cross_origin, token_offered
 from cube.model.errors import CubeError, Unavailable
 from cube.model.security.rotation import ca_id
 from cube.statemachine.handlers.audit import REFUSED

@@ -18,19 +18,19 @@ import msgspec
 from aiohttp import ClientSession, web
 
 import cube
-from cube.api import audit
-from cube.api.app_scope import role_for_apps, view_for
-from cube.api.auth import Access, Identity, Role, check_node, check_still_good
-from cube.api.browsers import NodePages
 from cube.api.errors import Problem, did_you_mean, refused
-from cube.api.fair_queue import READING_BYTES_MAX, THINKING_MAX, FairQueue
+from cube.api.limits.fair_queue import READING_BYTES_MAX, THINKING_MAX, FairQueue
+from cube.api.limits.shares import Lane, Shares
 from cube.api.lookup import NodesAt, nodes_by_member, nodes_in_order
 from cube.api.measures import Measures
 from cube.api.query import flag, integer
 from cube.api.registry_errors import IS_LOCAL
 from cube.api.render_tasks import RenderedTasks
-from cube.api.shares import Lane, Shares
-from cube.api.sign_in_codes import SignInCodes
+from cube.api.security import audit
+from cube.api.security.app_scope import role_for_apps, view_for
+from cube.api.security.auth import Access, Identity, Role, check_node, check_still_good
+from cube.api.security.browsers import NodePages
+from cube.api.security.sign_in_codes import SignInCodes
 from cube.api.slots import JobSlots, SlotsOfJobs, slots_in_short
 from cube.model.cluster import ClusterState, Job
 from cube.model.commands import Body

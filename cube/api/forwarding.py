@@ -1,7 +1,7 @@
 """Requests about a task that only its node can answer: passed on to that node, once.
 
 The user's token stays here. What the role of a node does not allow, the node at the other end allows
-by a ticket that is signed with the token (cube.api.tickets).
+by a ticket that is signed with the token (cube.api.security.tickets).
 """
 
 from __future__ import annotations
@@ -13,13 +13,20 @@ from typing import Any
 import aiohttp
 from yarl import URL
 
-from cube.api.auth import ASKED_BY, FORWARDED, MAY_USE, CallerKind, authorization_of, token_of
 from cube.api.call import Call, Kind, Reply
 from cube.api.errors import Problem, refused
 from cube.api.lookup import find_task, shown
 from cube.api.node_connector import WrongNode
+from cube.api.security.auth import (
+    ASKED_BY,
+    FORWARDED,
+    MAY_USE,
+    CallerKind,
+    authorization_of,
+    token_of,
+)
+from cube.api.security.tickets import TICKET, Ticket, write_ticket
 from cube.api.slots import Unplaced
-from cube.api.tickets import TICKET, Ticket, write_ticket
 from cube.api.tracing import REQUEST
 from cube.model.cluster import Node
 from cube.model.commands import KeepTokenKey

@@ -7,45 +7,34 @@ from __future__ import annotations
 
 from typing import Any
 
-from cube.api.auth import Role
 from cube.api.call import Answer, Kind, Route
 from cube.api.handlers import (
     acme_challenge,
     apps,
     book,
-    cluster,
-    cluster_keys,
-    cluster_settings,
     dashboard,
-    deployments,
     events,
     images,
     internal,
     internal_images,
-    job_runs,
-    job_tags,
-    jobs,
-    join_tokens,
     metrics,
     node_debug,
     node_gc,
     nodes,
-    plans,
-    raft_snapshot,
-    rebalance,
     secrets_and_configs,
     services,
     sign_in,
-    stats,
-    task_exec,
-    tasks,
     tokens,
     volumes,
 )
+from cube.api.handlers.cluster import cluster, join_tokens, keys, raft_snapshot, settings
+from cube.api.handlers.jobs import deployments, jobs, plans, rebalance, runs, tags
+from cube.api.handlers.tasks import exec_sessions, stats, tasks
+from cube.api.limits.shares import Lane
 from cube.api.logs import job_logs, task_logs
 from cube.api.openapi.handler import document_of
 from cube.api.registry.routes import REGISTRY_ROUTES
-from cube.api.shares import Lane
+from cube.api.security.auth import Role
 from cube.model.deployment import DeploymentAction
 from cube.model.storage.stored_values import StoredKind
 
@@ -88,10 +77,10 @@ _CLUSTER = (
         "POST", "/v1/raft/snapshot", _OPERATOR, _STREAM, raft_snapshot.save_state, lane=Lane.SAVES,
         media=_BYTES,
     ),
-    _route("GET", "/v1/cluster/settings", _VIEWER, _READ, cluster_settings.show_settings),
+    _route("GET", "/v1/cluster/settings", _VIEWER, _READ, settings.show_settings),
     _route(
-        "PUT", "/v1/cluster/settings", _OPERATOR, _WRITE, cluster_settings.change_settings,
-        body=cluster_settings.SettingsBody,
+        "PUT", "/v1/cluster/settings", _OPERATOR, _WRITE, settings.change_settings,
+        body=settings.SettingsBody,
     ),
     _route("GET", "/v1/rebalance", _VIEWER, _READ, rebalance.show_rebalance),
     _route("POST", "/v1/rebalance", _OPERATOR, _WRITE, rebalance.start_rebalance),
@@ -128,11 +117,11 @@ _JOBS = (
     ),
     _route("POST", "/v1/jobs/{job}/stop", _DEPLOYER, _WRITE, jobs.stop_job),
     _route("POST", "/v1/jobs/{job}/start", _DEPLOYER, _WRITE, jobs.start_job),
-    _route("GET", "/v1/jobs/{job}/runs", _VIEWER, _READ, job_runs.list_runs),
-    _route("POST", "/v1/jobs/{job}/run", _DEPLOYER, _WRITE, job_runs.trigger_run, statuses=(201,)),
+    _route("GET", "/v1/jobs/{job}/runs", _VIEWER, _READ, runs.list_runs),
+    _route("POST", "/v1/jobs/{job}/run", _DEPLOYER, _WRITE, runs.trigger_run, statuses=(201,)),
     _route("GET", "/v1/jobs/{job}/versions", _VIEWER, _READ, jobs.list_versions),
     _route("GET", "/v1/jobs/{job}/why", _VIEWER, _READ, jobs.explain_job),
-    _route("GET", "/v1/jobs/{job}/tags", _VIEWER, _READ, job_tags.show_tags),
+    _route("GET", "/v1/jobs/{job}/tags", _VIEWER, _READ, tags.show_tags),
     _route(
         "GET", "/v1/jobs/{job}/logs", _VIEWER, _STREAM, job_logs.show_job_logs, "stream", "tail",
         "since", "follow", "group", "version", lane=Lane.LOGS, media=_LINES,
@@ -166,7 +155,7 @@ _TASKS = (
         body=tasks.SignalBody,
     ),
     _route(
-        "GET", "/v1/tasks/{task}/exec", _OPERATOR, _STREAM, task_exec.open_exec, lane=Lane.EXEC,
+        "GET", "/v1/tasks/{task}/exec", _OPERATOR, _STREAM, exec_sessions.open_exec, lane=Lane.EXEC,
         statuses=(101,), media=_BYTES,
     ),
 )  # fmt: skip
@@ -222,15 +211,15 @@ _TRUST = (
     _route(
         "DELETE", "/v1/cluster/join-tokens/{name}", _OPERATOR, _WRITE, join_tokens.remove_join_token,
     ),
-    _route("POST", "/v1/cluster/rotate-keys", _OPERATOR, _WRITE, cluster_keys.rotate_keys),
+    _route("POST", "/v1/cluster/rotate-keys", _OPERATOR, _WRITE, keys.rotate_keys),
     _route(
         "POST", "/v1/cluster/revoke-tokens", _OPERATOR, _WRITE, tokens.revoke_tokens,
         body=tokens.RevokeBody,
     ),
-    _route("GET", "/v1/cluster/ca", _VIEWER, _READ, cluster_keys.show_ca),
+    _route("GET", "/v1/cluster/ca", _VIEWER, _READ, keys.show_ca),
     _route(
-        "POST", "/v1/cluster/rotate-ca", _OPERATOR, _WRITE, cluster_keys.rotate_ca,
-        body=cluster_keys.RotateBody, statuses=(202, 200),
+        "POST", "/v1/cluster/rotate-ca", _OPERATOR, _WRITE, keys.rotate_ca,
+        body=keys.RotateBody, statuses=(202, 200),
     ),
 )  # fmt: skip
 

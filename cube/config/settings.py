@@ -53,7 +53,7 @@ class NodeSection(msgspec.Struct, frozen=True, kw_only=True):
 
 class BindSection(msgspec.Struct, frozen=True, kw_only=True):
     """After load() one of the two addresses is empty where the agent has to look which it is (see
-    cube.agent.whereabouts). port_first..port_last (inclusive) is `port_range`."""
+    cube.agent.addresses). port_first..port_last (inclusive) is `port_range`."""
 
     address: str = LOOPBACK
     advertise: str = ""

@@ -8,10 +8,10 @@ many.
 
 from __future__ import annotations
 
-from cube.gossip.dice import Dice
 from cube.gossip.health import LocalHealth
 from cube.gossip.outbox import Outbox
 from cube.gossip.packets import Ack, Nack, Ping, PingRequest
+from cube.gossip.randomness import Dice
 from cube.gossip.roster import Roster
 from cube.gossip.settings import GossipSettings
 from cube.model.ids import NodeId

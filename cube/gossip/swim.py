@@ -11,7 +11,6 @@ from __future__ import annotations
 import math
 from collections.abc import Iterable
 
-from cube.gossip.dice import Dice
 from cube.gossip.effects import Effect
 from cube.gossip.failure_detector import FailureDetector
 from cube.gossip.health import LocalHealth
@@ -25,6 +24,7 @@ from cube.gossip.member import (
 )
 from cube.gossip.outbox import Outbox
 from cube.gossip.packets import Ack, Gossip, Nack, Packet, Ping, PingRequest, Sync
+from cube.gossip.randomness import Dice
 from cube.gossip.roster import Roster
 from cube.gossip.rumours import RumourQueue
 from cube.gossip.settings import GossipSettings

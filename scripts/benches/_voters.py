@@ -20,7 +20,7 @@ import aiohttp
 import psutil
 from bench_raft import MemberTls
 
-from cube.agent.garbage import keep_collections_short
+from cube.agent.runtime.gc_tuning import keep_collections_short
 from cube.asyncutil.switch_interval import use_short_switch_interval
 from cube.cluster.leader_clock import LeaderClock
 from cube.cluster.proposer import Proposer

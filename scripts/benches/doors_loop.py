@@ -13,7 +13,7 @@ import sys
 import time
 from typing import Any
 
-from cube.agent.garbage import keep_collections_short
+from cube.agent.runtime.gc_tuning import keep_collections_short
 from cube.asyncutil.switch_interval import use_short_switch_interval
 from cube.manager.dry_run import Foreseeable, dry_run
 from cube.manager.suggestions import why

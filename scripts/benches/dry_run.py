@@ -14,7 +14,7 @@ import time
 from collections.abc import Callable
 from typing import Any
 
-from cube.agent.garbage import keep_collections_short
+from cube.agent.runtime.gc_tuning import keep_collections_short
 from cube.manager.dry_run import dry_run
 from cube.manager.suggestions import why
 from cube.model import commands as c

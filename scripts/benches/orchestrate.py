@@ -41,7 +41,7 @@ from bench_raft import Authority
 from benches._voters import TIMEOUT_MS, Member
 
 from cube.agent.cluster_view import ClusterView
-from cube.agent.garbage import keep_collections_short
+from cube.agent.runtime.gc_tuning import keep_collections_short
 from cube.api.app import make_app
 from cube.api.call import Api
 from cube.asyncutil.switch_interval import use_short_switch_interval

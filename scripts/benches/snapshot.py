@@ -26,7 +26,7 @@ import immutables
 import msgspec
 from bench_raft import summary
 
-from cube.agent.garbage import keep_collections_short
+from cube.agent.runtime.gc_tuning import keep_collections_short
 from cube.asyncutil.switch_interval import use_short_switch_interval
 from cube.cluster.state_digests import pause
 from cube.cluster.state_feed import StateFeed

@@ -14,10 +14,11 @@ import aiohttp
 import pytest
 
 from cube.agent.listening import ApiServer
-from cube.api import connection_guard, unreadable
+from cube.api import unreadable
 from cube.api.app import make_app
-from cube.api.auth import Access
 from cube.api.call import Api
+from cube.api.limits import connection_guard
+from cube.api.security.auth import Access
 from cube.config.settings import BindSection
 from cube.host import accepting, descriptors
 from cube.host.accepting import Acceptor

@@ -10,7 +10,7 @@ from pathlib import Path
 import msgspec
 import pytest
 
-from cube.api.handlers.raft_snapshot import encoded
+from cube.api.handlers.cluster.raft_snapshot import encoded
 from cube.cluster.adapters import backup_files
 from cube.cluster.adapters.backup_files import BackupFiles
 from cube.model.encoding.saved_state import SavedHeader, encode_head, signed

@@ -11,7 +11,7 @@ import msgspec
 import pytest
 from playwright.async_api import Page, expect
 
-from cube.api.auth import Access
+from cube.api.security.auth import Access
 from cube.model import commands as c
 from cube.model.errors import Unavailable
 from cube.model.launch import LogChunk

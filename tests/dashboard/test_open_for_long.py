@@ -9,8 +9,8 @@ import msgspec
 import pytest
 from playwright.async_api import expect
 
-from cube.api.auth import Access
-from cube.api.shares import Lane
+from cube.api.limits.shares import Lane
+from cube.api.security.auth import Access
 from cube.model import commands as c
 from cube.model.ids import ClusterId
 from cube.model.launch import LogChunk

@@ -18,7 +18,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any, TypeVar
 
-from cube.agent.cleanup import end_tasks_now
+from cube.agent.offline.cleanup import end_tasks_now
 from cube.config import load
 from cube.model.errors import CubeError
 from tests.ports import free_ports, task_port_range

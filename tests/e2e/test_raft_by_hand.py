@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from cube.agent.cleanup import end_tasks_now
+from cube.agent.offline.cleanup import end_tasks_now
 from cube.config import load
 from cube.raft.offline import read_contents
 from cube.statemachine import snapshot

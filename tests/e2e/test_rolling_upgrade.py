@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from cube.agent.ending import EXIT_TOO_OLD
+from cube.agent.runtime.fatal_errors import EXIT_TOO_OLD
 from tests.e2e.harness import EXAMPLES, Node, TestCluster, same, wait_for
 from tests.e2e.upgrades import following, released
 from tests.e2e.writer import Writer

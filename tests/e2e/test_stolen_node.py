@@ -17,7 +17,7 @@ from cryptography import x509
 from cryptography.hazmat.primitives import hashes, serialization
 from cryptography.hazmat.primitives.asymmetric import ec
 
-from cube.agent.recovery import replayed
+from cube.agent.offline.recovery import replayed
 from cube.host.file_disk import FileDisk
 from cube.model.errors import BadPacket
 from cube.model.ids import ClusterId, NodeId

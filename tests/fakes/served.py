@@ -14,8 +14,8 @@ from aiohttp.test_utils import TestClient, TestServer
 from aiohttp.web import Application, BaseRunner, Request
 
 from cube.api.app import make_app
-from cube.api.auth import Access
 from cube.api.call import Api, ApiSettings
+from cube.api.security.auth import Access
 from cube.host import entropy
 from cube.model import commands as c
 from cube.ports.blobs import ClusterBlobs

@@ -10,9 +10,9 @@ from typing import Any, cast
 import msgspec
 
 from cube.agent.cluster_view import ClusterView
-from cube.agent.measuring import Measuring
+from cube.agent.dependencies import Outside
+from cube.agent.metrics import Measuring
 from cube.agent.node import Node
-from cube.agent.outside import Outside
 from cube.agent.peers import PeerDesk
 from cube.agent.removal import until_removed
 from cube.cluster.cluster_clock import ClusterClock
@@ -69,7 +69,7 @@ class NoNetworking:
 
 
 class SimulatedHost:
-    """cube.agent.outside.Host."""
+    """cube.agent.dependencies.Host."""
 
     def __init__(self, facts: NodeFacts, keeper: StateRepair) -> None:
         self.changed = asyncio.Event()

@@ -8,7 +8,7 @@ from typing import Protocol, TypeVar
 import cube
 from cube.agent.cluster_view import ClusterView
 from cube.agent.peers import PeerDesk
-from cube.api.handlers.raft_snapshot import encoded
+from cube.api.handlers.cluster.raft_snapshot import encoded
 from cube.cluster.adapters.http_peers import (
     HEARTBEAT_TIMEOUT_S,
     JOIN_TIMEOUT_S,

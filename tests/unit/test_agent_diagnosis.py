@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import logging
 
-from cube.agent.diagnosis import LINE_CHARS_MAX, LINES_MAX, RecentLog, diagnose
+from cube.agent.runtime.diagnosis import LINE_CHARS_MAX, LINES_MAX, RecentLog, diagnose
 
 
 def test_the_last_lines_are_kept_and_no_more() -> None:

@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 
-from cube.agent.ending import EXIT_REMOVED, end_with_log
+from cube.agent.runtime.fatal_errors import EXIT_REMOVED, end_with_log
 from cube.model.errors import Unavailable
 from cube.raft import node
 from cube.raft.log import EXIT_CODE_BUG

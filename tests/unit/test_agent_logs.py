@@ -11,13 +11,13 @@ from pathlib import Path
 
 import pytest
 
-from cube.agent.logs import JournalFormatter, JsonFormatter, TextFormatter, in_journal
+from cube.agent.runtime.logs import JournalFormatter, JsonFormatter, TextFormatter, in_journal
 from cube.api.tracing import REQUEST, RequestContext, Trace
 
 ROOT = Path(__file__).resolve().parents[2]
 WRITER = """
 import logging, os, sys
-from cube.agent.logs import complain, configure_logging
+from cube.agent.runtime.logs import complain, configure_logging
 from cube.config.settings import LogFormat, LogSection
 found = os.fstat(2)
 if "journal" in sys.argv:

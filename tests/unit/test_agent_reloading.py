@@ -6,7 +6,7 @@ from collections.abc import Mapping
 
 import pytest
 
-from cube.agent.reloading import APPLIED, Changes, _flat, adopted, changes
+from cube.agent.runtime.reloading import APPLIED, Changes, _flat, adopted, changes
 from cube.config import Config, build
 
 RUNNING = build({}, {}, {})

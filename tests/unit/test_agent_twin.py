@@ -7,8 +7,8 @@ from pathlib import Path
 
 import pytest
 
-from cube.agent.ending import EXIT_REMOVED, Ended
-from cube.agent.twin import end_of_twins
+from cube.agent.duplicate_identity import end_of_twins
+from cube.agent.runtime.fatal_errors import EXIT_REMOVED, Ended
 from cube.cluster.state_feed import StateFeed
 from cube.model import commands as c
 from cube.model.outcome import NodeRegistered

@@ -7,8 +7,8 @@ from pathlib import Path
 
 import pytest
 
-from cube.agent import ending
 from cube.agent.run import run
+from cube.agent.runtime import fatal_errors
 from cube.agent.trust import check_cluster
 from cube.cluster.state_feed import StateFeed
 from cube.model.errors import TooOld
@@ -26,7 +26,7 @@ def test_a_command_of_a_later_release_says_so() -> None:
     [
         (
             TooOld("this release is too old"),
-            ending.EXIT_TOO_OLD,
+            fatal_errors.EXIT_TOO_OLD,
             "error: this release is too old\n",
         ),
         (ValueError("a bug"), EXIT_CODE_BUG, ""),
@@ -41,17 +41,17 @@ def test_what_the_log_cannot_apply_ends_the_process(
 
     monkeypatch.setattr(os, "_exit", leave)
     with pytest.raises(SystemExit) as left:
-        ending.end_with_log("data", error)
+        fatal_errors.end_with_log("data", error)
     assert left.value.code == code
     assert capsys.readouterr().err.startswith(told)
 
 
 def test_files_of_two_clusters_are_told_apart() -> None:
     check_cluster(ClusterId("a"), "a")
-    with pytest.raises(ending.Ended) as ended:
+    with pytest.raises(fatal_errors.Ended) as ended:
         check_cluster(ClusterId("a"), "b")
-    assert ended.value.code == ending.EXIT_FOREIGN_DATA
-    assert ended.value.code in ending.FINAL
+    assert ended.value.code == fatal_errors.EXIT_FOREIGN_DATA
+    assert ended.value.code in fatal_errors.FINAL
 
 
 @pytest.mark.parametrize(
@@ -63,4 +63,4 @@ def test_a_host_that_boots_may_get_its_address_later(
 ) -> None:
     monkeypatch.setattr(os, "environ", {})
     code = run(None, {"data_dir": str(tmp_path), **flags})
-    assert (code != 0, code in ending.FINAL) == (True, is_final)
+    assert (code != 0, code in fatal_errors.FINAL) == (True, is_final)

@@ -11,8 +11,8 @@ from collections.abc import Callable, Iterator
 
 import pytest
 
-from cube.agent import garbage
-from cube.agent.garbage import LONG_S, keep_collections_short
+from cube.agent.runtime import gc_tuning
+from cube.agent.runtime.gc_tuning import LONG_S, keep_collections_short
 from tests.virtual_time import run_virtual
 
 
@@ -90,18 +90,18 @@ def test_what_was_frozen_and_became_a_cycle_is_given_back_unless_the_state_is_la
     clock: Clock, monkeypatch: pytest.MonkeyPatch, frozen_max: int, left: int
 ) -> None:
     clock.step_s = 2 * LONG_S
-    monkeypatch.setattr(garbage, "QUIET_SHARE", 10.0)  # virtual seconds take no time
-    monkeypatch.setattr(garbage, "FROZEN_MAX", frozen_max)
+    monkeypatch.setattr(gc_tuning, "QUIET_SHARE", 10.0)  # virtual seconds take no time
+    monkeypatch.setattr(gc_tuning, "FROZEN_MAX", frozen_max)
 
     async def main() -> None:
-        collecting = asyncio.create_task(garbage.collect_frozen())
+        collecting = asyncio.create_task(gc_tuning.collect_frozen())
         open_ = [Connection() for _ in range(100)]
         known = weakref.WeakSet(open_)
         gc.collect()
         open_.clear()
         gc.collect()
         assert len(known) == 100
-        await asyncio.sleep(2 * garbage.THAW_EVERY_S)
+        await asyncio.sleep(2 * gc_tuning.THAW_EVERY_S)
         assert len(known) == left
         collecting.cancel()
 

@@ -11,7 +11,7 @@ from pathlib import Path
 
 import pytest
 
-from cube.agent.beating import beat, is_ready, standing
+from cube.agent.runtime.watchdog import beat, is_ready, standing
 from cube.host.service_manager import ServiceManager
 from tests.builders import World
 from tests.fakes.cluster import FakeCluster

@@ -6,7 +6,7 @@ from typing import Any
 
 import pytest
 
-from cube.agent.whereabouts import find_place
+from cube.agent.addresses import find_place
 from cube.config import build
 from cube.model.errors import BadConfig
 from cube.model.parsing.addresses import is_loopback

@@ -15,9 +15,9 @@ from pathlib import Path
 
 from aiohttp import hdrs, web
 
-from cube.api.browsers import connect_sources
 from cube.api.call import Call
 from cube.api.errors import Problem
+from cube.api.security.browsers import connect_sources
 
 _FOLDER = Path(__file__).parents[1] / "web"
 _TYPES = {

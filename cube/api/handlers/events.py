@@ -14,10 +14,10 @@ import msgspec
 from aiohttp import web
 
 from cube.api import query
-from cube.api.app_scope import shows_event
 from cube.api.call import Call
 from cube.api.errors import Problem
 from cube.api.render import name_of, rfc3339
+from cube.api.security.app_scope import shows_event
 from cube.api.streams import ClientGone, client_is_gone, may_still, write
 from cube.model.cluster import ClusterState
 from cube.model.diagnostics.wording import reworded

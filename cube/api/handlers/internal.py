@@ -7,11 +7,11 @@ import re
 import msgspec
 from aiohttp import web
 
-from cube.api.auth import CallerKind, check_node
 from cube.api.bodies import read_json
 from cube.api.call import Call
 from cube.api.errors import Problem
 from cube.api.query import flag, integer
+from cube.api.security.auth import CallerKind, check_node
 from cube.model.errors import Unavailable
 from cube.model.ids import NodeId
 from cube.ports.cluster import JoinRequest, LogRequest

@@ -14,7 +14,7 @@ from prometheus_client.registry import Collector, CollectorRegistry
 
 from cube.api.call import Call
 from cube.api.figures import FIGURES, Samples, Seen, samples_of
-from cube.api.handlers.jobs import summaries
+from cube.api.handlers.jobs.jobs import summaries
 from cube.api.slots import JobSummary, Unplaced
 from cube.model.cluster import Job
 from cube.model.diagnostics.explain import Explanation, ExplanationKind, Obstacle

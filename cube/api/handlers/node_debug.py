@@ -7,7 +7,7 @@ from aiohttp import web
 
 from cube.api import forwarding, render
 from cube.api.call import Call, Reply
-from cube.api.handlers.cluster import show_raft, show_status
+from cube.api.handlers.cluster.cluster import show_raft, show_status
 from cube.api.handlers.metrics import show_metrics
 from cube.api.lookup import find_node
 from cube.model.views.nodes import NodeDebugView

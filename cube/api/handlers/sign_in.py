@@ -4,11 +4,11 @@ from __future__ import annotations
 
 import msgspec
 
-from cube.api.auth import CallerKind, identify, token_of
 from cube.api.bodies import read_json, read_nothing
 from cube.api.call import Call, Reply
 from cube.api.errors import Problem
-from cube.api.sign_in_codes import CODE_MS
+from cube.api.security.auth import CallerKind, identify, token_of
+from cube.api.security.sign_in_codes import CODE_MS
 from cube.model.security.trust import format_api_token
 from cube.model.views.access import SignedIn, SignInCode
 

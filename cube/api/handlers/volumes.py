@@ -12,12 +12,12 @@ from urllib.parse import quote
 import msgspec
 
 from cube.api import forwarding, query
-from cube.api.audit import PASSED_ON
 from cube.api.bodies import read_json, read_nothing
 from cube.api.call import Call, Reply
 from cube.api.errors import Problem, invalid
 from cube.api.lookup import find_node, shown
 from cube.api.render import rfc3339
+from cube.api.security.audit import PASSED_ON
 from cube.model.cluster import ClusterState, Node
 from cube.model.errors import DriverFailed, OutcomeUnknown, Unavailable
 from cube.model.ids import NodeId

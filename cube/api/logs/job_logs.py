@@ -16,9 +16,9 @@ import msgspec
 from aiohttp import web
 
 from cube.api import forwarding, query
-from cube.api.auth import FORWARDED, share_of
 from cube.api.call import Call
 from cube.api.errors import Problem, did_you_mean
+from cube.api.limits.shares import Lane
 from cube.api.logs.lines import CUBE, LINE_BYTES_MAX, Newest, encode
 from cube.api.logs.merge import LINES_AT_ONCE, MergedLines
 from cube.api.logs.task_logs import (
@@ -33,7 +33,7 @@ from cube.api.logs.task_logs import (
 )
 from cube.api.lookup import find_job, shown
 from cube.api.render import rfc3339
-from cube.api.shares import Lane
+from cube.api.security.auth import FORWARDED, share_of
 from cube.api.streams import relay
 from cube.model.cluster import ClusterState, Job, Node
 from cube.model.errors import Unavailable

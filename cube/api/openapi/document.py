@@ -12,13 +12,13 @@ from typing import Any, get_args, get_origin, get_type_hints
 import msgspec
 
 import cube
-from cube.api.auth import Role
 from cube.api.boundary import PROBLEM_JSON
 from cube.api.call import JSON, PAGE_PARAMETERS, READ_PARAMETERS, Kind, Reply, Route
 from cube.api.errors import CODES
 from cube.api.handlers.events import TOPICS
 from cube.api.openapi.parameters import ANSWER_HEADERS, HEADERS, PATHS, path_key, query_parameter
 from cube.api.openapi.schemas import REF, Schema, schemas_of
+from cube.api.security.auth import Role
 from cube.model.views.answers import ProblemView
 
 ABOUT = """\

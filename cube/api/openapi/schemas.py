@@ -9,7 +9,7 @@ from typing import Any
 
 import msgspec
 
-from cube.api.handlers.plans import ACTIONS
+from cube.api.handlers.jobs.plans import ACTIONS
 from cube.api.query import WORDS_MAX
 from cube.api.slots import JobStatus
 from cube.jobfile.schema import DURATION, job_schema

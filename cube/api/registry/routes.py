@@ -13,11 +13,11 @@ from __future__ import annotations
 import msgspec
 from aiohttp import web
 
-from cube.api.auth import Role, authorization_of, identify
 from cube.api.call import Answer, Call, Kind, Route
+from cube.api.limits.shares import Lane
 from cube.api.registry import blobs, manifests, push
 from cube.api.registry_errors import ANONYMOUS, ROOT
-from cube.api.shares import Lane
+from cube.api.security.auth import Role, authorization_of, identify
 
 TOKEN_S = 300  # an engine asks again after that, in one push
 _MANIFEST = "/v2/{name}/manifests/{reference}"

@@ -43,7 +43,7 @@ def end_all() -> None:
 
 def remove(directory: Path) -> None:
     """Nothing is left of it. What tasks could write goes first, in a way that they cannot mislead."""
-    from cube.agent.cleanup import remove_tasks
+    from cube.agent.offline.cleanup import remove_tasks
 
     for data_dir in directory.glob("n*"):
         with contextlib.suppress(OSError):
@@ -98,7 +98,7 @@ def _agents(directory: Path) -> list[int]:
 
 def end_tasks(directory: Path) -> None:
     """The tasks of agents that were killed outlive them, by design: end those too."""
-    from cube.agent.cleanup import end_tasks_now
+    from cube.agent.offline.cleanup import end_tasks_now
     from cube.config import load
 
     for data_dir in sorted(path for path in directory.glob("n*") if path.is_dir()):

@@ -7,9 +7,9 @@ from collections.abc import Sequence
 import click
 
 from cube.cli.answers import print_answers
-from cube.cli.commands.job import first_job, print_jobs
-from cube.cli.commands.job_runs import next_run, print_runs
-from cube.cli.commands.task import present, print_tasks
+from cube.cli.commands.jobs.job import first_job, print_jobs
+from cube.cli.commands.jobs.job_runs import next_run, print_runs
+from cube.cli.commands.tasks.task import present, print_tasks
 from cube.cli.context import Settings, command
 from cube.cli.exits import clean
 from cube.cli.job_state import from_cluster, has_checks, rollout_of

@@ -16,7 +16,7 @@ from pathlib import Path
 
 from msgspec.structs import replace
 
-from cube.agent.whereabouts import SystemHost, find_place, read_home
+from cube.agent.addresses import SystemHost, find_place, read_home
 from cube.cli.exits import CONFLICT, FAILED, USAGE, CommandError
 from cube.cli.install.systemd import BOOTED
 from cube.config import Config, build

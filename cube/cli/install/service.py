@@ -11,9 +11,9 @@ from collections.abc import Mapping
 from pathlib import Path
 from typing import Any
 
-from cube.agent.beating import is_ready
+from cube.agent.addresses import SystemHost
 from cube.agent.drivers import runs_processes
-from cube.agent.whereabouts import SystemHost
+from cube.agent.runtime.watchdog import is_ready
 from cube.cli.conceal import conceal_join_token
 from cube.cli.exits import FAILED, NOT_FOUND, TIMED_OUT, CommandError
 from cube.cli.install import systemd
@@ -235,7 +235,7 @@ def _leftovers() -> list[str]:
 
 def _stop_tasks(config: Config) -> int:
     """How many ran."""
-    from cube.agent.cleanup import end_tasks_now
+    from cube.agent.offline.cleanup import end_tasks_now
 
     try:
         return end_tasks_now(config, PATIENCE_MS)

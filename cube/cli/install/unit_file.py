@@ -5,7 +5,7 @@ from __future__ import annotations
 import msgspec
 
 from cube.agent.confined import CONFINED
-from cube.agent.ending import FINAL
+from cube.agent.runtime.fatal_errors import FINAL
 from cube.cli.install.systemd import NAME
 
 MARK = "# `cube agent install` writes this file."  # how it begins

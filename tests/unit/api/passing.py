@@ -8,7 +8,7 @@ from collections.abc import Callable
 from aiohttp import web
 from multidict import CIMultiDictProxy
 
-from cube.api.auth import FORWARDED, Access
+from cube.api.security.auth import FORWARDED, Access
 from cube.model import commands as c
 from cube.model.ids import ClusterId, NodeId
 from cube.model.security.trust import CertificateIdentity, NodeRole, TokenRole, secret_hash

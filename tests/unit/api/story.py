@@ -13,9 +13,9 @@ from typing import Any
 import msgspec
 
 import cube
-from cube.api.auth import Access
 from cube.api.openapi.document import EXAMPLES, described, name_of
 from cube.api.routes import ROUTES
+from cube.api.security.auth import Access
 from cube.model import commands as c
 from cube.model.diagnostics.explain import Explanation, ExplanationKind, NodeExplanation, Reason
 from cube.model.diagnostics.node_gc import Cleaned, DiskRoom, ImageVerdict, OutputVerdict, Waste

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import re
 
-from cube.api.app_scope import APP_ROUTES
-from cube.api.auth import Access, Role
 from cube.api.routes import ROUTES
+from cube.api.security.app_scope import APP_ROUTES
+from cube.api.security.auth import Access, Role
 from cube.model import commands as c
 from cube.model.security.apps import AppAction, ChangeApp
 from cube.model.security.trust import TokenRole, secret_hash

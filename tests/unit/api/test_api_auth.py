@@ -9,11 +9,11 @@ import pytest
 from aiohttp import web
 from multidict import CIMultiDict
 
-from cube.api.auth import FORWARDED, Access, CallerKind, Role
-from cube.api.browsers import check_browser, is_own_host
 from cube.api.call import Kind
 from cube.api.errors import Problem
 from cube.api.routes import ROUTES
+from cube.api.security.auth import FORWARDED, Access, CallerKind, Role
+from cube.api.security.browsers import check_browser, is_own_host
 from cube.model import commands as c
 from cube.model.errors import BadPacket
 from cube.model.ids import ClusterId, NodeId

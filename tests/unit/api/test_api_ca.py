@@ -10,8 +10,8 @@ from typing import Any
 import msgspec
 import pytest
 
-from cube.api.auth import Access
-from cube.cli.commands.token_revocation import revoke_tokens
+from cube.api.security.auth import Access
+from cube.cli.commands.cluster.token_revocation import revoke_tokens
 from cube.cli.context import Settings
 from cube.client.client import Client
 from cube.client.contexts import Context, Contexts

@@ -6,7 +6,7 @@ from typing import Any
 
 import pytest
 
-from cube.api.auth import Access
+from cube.api.security.auth import Access
 from cube.model import commands as c
 from cube.model.ids import JobId
 from cube.model.security.trust import TokenRole, secret_hash

@@ -7,9 +7,9 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from cube.api.auth import FORWARDED, Access
-from cube.api.browsers import HEIR_MS, PAGE_NODES_MAX, NodePages, connect_sources
 from cube.api.lookup import NodesAt
+from cube.api.security.auth import FORWARDED, Access
+from cube.api.security.browsers import HEIR_MS, PAGE_NODES_MAX, NodePages, connect_sources
 from cube.model import commands as c
 from cube.model.ids import NodeId
 from cube.model.lifecycle import NodeStatus

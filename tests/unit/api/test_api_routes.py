@@ -2,9 +2,9 @@
 
 from __future__ import annotations
 
-from cube.api.auth import Role
 from cube.api.call import Kind
 from cube.api.routes import ROUTES
+from cube.api.security.auth import Role
 from cube.api.slots import SlotsOfJobs
 from cube.model import commands as c
 from cube.model.lifecycle import NodeStatus

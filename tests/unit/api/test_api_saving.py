@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from cube.api.handlers.raft_snapshot import SAVES_MAX
+from cube.api.handlers.cluster.raft_snapshot import SAVES_MAX
 from cube.model.encoding.saved_state import (
     PREFIX_BYTES,
     DigestOf,

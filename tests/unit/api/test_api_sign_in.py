@@ -6,7 +6,7 @@ from typing import Any
 
 import pytest
 
-from cube.api.sign_in_codes import CODE_MS, CODES_MAX, SignInCodes
+from cube.api.security.sign_in_codes import CODE_MS, CODES_MAX, SignInCodes
 from cube.model import commands as c
 from cube.model.security.trust import TokenRole
 from tests.fakes.served import Served, served

@@ -8,8 +8,8 @@ from typing import Any
 
 import pytest
 
-from cube.api.auth import Role
 from cube.api.routes import ROUTES
+from cube.api.security.auth import Role
 from cube.model.storage.stored_values import CONFIG_BYTES_MAX, SECRET_BYTES_MAX
 from tests.fakes.served import Served, served
 

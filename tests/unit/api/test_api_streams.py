@@ -12,8 +12,8 @@ import msgspec
 import pytest
 from aiohttp import ClientPayloadError, ClientResponse, SocketTimeoutError
 
+from cube.api.limits.shares import Lane
 from cube.api.logs.task_logs import read_remote
-from cube.api.shares import Lane
 from cube.model import commands as c
 from cube.model.errors import DriverFailed, Unavailable
 from cube.model.events import Event

@@ -11,8 +11,8 @@ from pathlib import Path
 
 import pytest
 
-from cube.api.auth import Access
-from cube.cli.commands.top import Row, sorted_rows
+from cube.api.security.auth import Access
+from cube.cli.commands.tasks.top import Row, sorted_rows
 from cube.model.errors import DriverFailed
 from cube.model.launch import TaskStats
 from cube.model.lifecycle import TaskState
@@ -144,7 +144,7 @@ async def test_use_of_one_task_and_of_all_of_a_node_from_any_node() -> None:
 
 
 async def test_top_shows_rates_between_two_looks(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("cube.cli.commands.top.SAMPLE_S", 0.01)
+    monkeypatch.setattr("cube.cli.commands.tasks.top.SAMPLE_S", 0.01)
     async with two_nodes() as (first, _):
         first.world.running(job_spec(), "n2")
         told = await cube(first, "top")

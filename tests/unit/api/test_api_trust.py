@@ -7,7 +7,7 @@ from typing import Any
 
 import pytest
 
-from cube.api.auth import CallerKind, identify
+from cube.api.security.auth import CallerKind, identify
 from cube.model import commands as c
 from cube.model.ids import ClusterId, NodeId
 from cube.model.outcome import Done

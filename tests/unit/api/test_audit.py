@@ -9,10 +9,10 @@ from typing import Any
 import msgspec
 import pytest
 
-from cube.api.audit import ACTIONS, ID_CHARS
-from cube.api.auth import FORWARDED
 from cube.api.call import Kind
 from cube.api.routes import ROUTES
+from cube.api.security.audit import ACTIONS, ID_CHARS
+from cube.api.security.auth import FORWARDED
 from cube.model import commands as c
 from cube.model.errors import OutcomeUnknown, Unavailable
 from cube.model.events import AuditEvent
@@ -54,7 +54,7 @@ async def guarded() -> AsyncIterator[tuple[Served, list[AuditNote]]]:
 
 
 def test_every_route_that_writes_has_words() -> None:
-    """A new one needs an entry in cube.api.audit.ACTIONS; empty for what changes nothing by itself."""
+    """A new one needs an entry in cube.api.security.audit.ACTIONS; empty for what changes nothing by itself."""
     writes = {
         (route.method, route.path.replace(":.+}", "}"))
         for route in ROUTES

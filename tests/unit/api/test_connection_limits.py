@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from cube.api.connection_limits import (
+from cube.api.limits.connection_limits import (
     CONNECTIONS_MAX,
     STRANGERS_MAX,
     TIGHT_MAX,

@@ -10,7 +10,7 @@ from collections.abc import Callable
 import pytest
 
 from cube.api.errors import Problem
-from cube.api.fair_queue import FairQueue
+from cube.api.limits.fair_queue import FairQueue
 from cube.manager.dry_run import Foreseeable
 from cube.model.cluster import ClusterState
 from cube.model.diagnostics.dry_run import DryRun

@@ -12,11 +12,11 @@ import pytest
 from aiohttp import ClientResponse, web
 from aiohttp.test_utils import TestServer
 
+from cube.api.limits.shares import Lane
 from cube.api.logs import job_logs, merge
 from cube.api.logs.lines import Newest
 from cube.api.logs.merge import MergedLines
 from cube.api.logs.task_logs import Batch, LogQuery
-from cube.api.shares import Lane
 from cube.model import commands as c
 from cube.model.errors import DriverFailed
 from cube.model.launch import LogChunk

@@ -13,11 +13,11 @@ import pytest
 from aiohttp import web
 from schemathesis.specs.openapi.definitions import OPENAPI_31_VALIDATOR
 
-from cube.api.auth import Access, Role
 from cube.api.call import Call, Kind, Reply, Route
 from cube.api.openapi.document import EXAMPLES, described, document, name_of
 from cube.api.openapi.parameters import HEADERS, PATHS, QUERIES, path_key, query_parameter
 from cube.api.routes import ROUTES
+from cube.api.security.auth import Access, Role
 from cube.model.views.cluster import ReadyView
 from tests.fakes.document import api_document, escaped, faults
 from tests.fakes.served import served

@@ -11,7 +11,7 @@ import msgspec
 import pytest
 from aiohttp import ClientPayloadError, ClientResponse
 
-from cube.api.handlers import raft_snapshot
+from cube.api.handlers.cluster import raft_snapshot
 from cube.model import commands as c
 from cube.model.launch import LogChunk
 from cube.model.security.trust import TokenRole

@@ -10,8 +10,8 @@ import pytest
 from aiohttp import WSMsgType
 from multidict import CIMultiDictProxy
 
-from cube.api.auth import FORWARDED
-from cube.api.tickets import TICKET, TICKET_CHARS_MAX, TICKET_MS, Ticket, write_ticket
+from cube.api.security.auth import FORWARDED
+from cube.api.security.tickets import TICKET, TICKET_CHARS_MAX, TICKET_MS, Ticket, write_ticket
 from cube.model import commands as c
 from cube.model.errors import Unavailable
 from cube.model.ids import NodeId

@@ -19,9 +19,9 @@ from aiohttp.test_utils import TestClient
 from yarl import URL
 
 from cube.api.app import make_local_app
+from cube.api.limits.shares import Lane
 from cube.api.registry.blobs import byte_range
 from cube.api.registry_errors import Refusal
-from cube.api.shares import Lane
 from cube.client.registry import may_pass
 from cube.model import commands as c
 from cube.model.errors import Unavailable

@@ -8,7 +8,7 @@ from collections.abc import AsyncIterator
 import msgspec
 import pytest
 
-from cube.api.shares import Lane, Shares
+from cube.api.limits.shares import Lane, Shares
 from cube.model.security.trust import TokenRole
 from tests.builders import World, job_spec
 from tests.fakes.served import SETTINGS, Served, served

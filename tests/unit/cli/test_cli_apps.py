@@ -9,7 +9,7 @@ import pytest
 from aiohttp.test_utils import TestClient, TestServer
 
 from cube.api.app import make_local_app
-from cube.api.auth import Access
+from cube.api.security.auth import Access
 from cube.model import commands as c
 from cube.model.images.manifests import OCI_IMAGE
 from cube.model.security.apps import AppAction, ChangeApp

@@ -11,7 +11,7 @@ from typing import IO, cast
 
 import pytest
 
-from cube.cli.commands.cp import There, _there
+from cube.cli.commands.tasks.cp import There, _there
 from cube.cli.files.archives import LINKS_TOLD, PART, READ_BYTES, ArchiveRefused, pack, unpack
 
 

@@ -9,7 +9,7 @@ import msgspec
 import pytest
 
 from cube.cli import output
-from cube.cli.commands import job_runs, run
+from cube.cli.commands.jobs import job_runs, run
 from cube.cli.context import Settings
 from cube.cli.exits import CommandError
 from cube.model.views.jobs import GroupCounts, JobChanged, JobView, RunView

@@ -8,8 +8,8 @@ from typing import Any
 import msgspec
 import pytest
 
-from cube.cli.commands import node_drain
-from cube.cli.commands.node_drain import DrainWatch, Left
+from cube.cli.commands.nodes import drain
+from cube.cli.commands.nodes.drain import DrainWatch, Left
 from cube.model import commands as c
 from cube.model.lifecycle import NodeStatus
 from cube.model.views.jobs import DeploymentGroupView, DeploymentView, GroupCounts, JobView
@@ -58,8 +58,8 @@ def cluster(*looks: list[TaskView], **answers: Any) -> FakeClient:
 def test_a_task_has_moved_when_another_node_has_it(
     then: list[list[TaskView]], left: Left, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(node_drain, "POLL_S", 0)
-    monkeypatch.setattr(node_drain, "PLACE_AFTER_S", 0.2)
+    monkeypatch.setattr(drain, "POLL_S", 0)
+    monkeypatch.setattr(drain, "PLACE_AFTER_S", 0.2)
     watch = DrainWatch(cluster([at("a")], *then), "a", "n1", None)
     assert watch.until_empty() == left
 

@@ -13,7 +13,7 @@ from pathlib import Path
 
 import pytest
 
-from cube.api.auth import Access
+from cube.api.security.auth import Access
 from cube.model import commands as c
 from cube.model.ids import ClusterId
 from cube.model.outcome import Done

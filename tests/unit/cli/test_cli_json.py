@@ -59,7 +59,7 @@ OTHERS = {
 async def test_output_is_json_and_a_refusal_leaves_it_empty(
     is_busy: bool, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("cube.cli.commands.top.SAMPLE_S", 0.01)
+    monkeypatch.setattr("cube.cli.commands.tasks.top.SAMPLE_S", 0.01)
     async with served() as api:
         if is_busy:
             api.world.running(job_spec("shop", web={"count": 2}))

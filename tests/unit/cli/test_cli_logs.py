@@ -14,7 +14,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from cube.cli.commands.logs_merge import WAITING_LINES_MAX, Line, Merge
+from cube.cli.commands.tasks.logs_merge import WAITING_LINES_MAX, Line, Merge
 from cube.model import commands as c
 from cube.model.launch import LogChunk
 from cube.model.lifecycle import TaskState

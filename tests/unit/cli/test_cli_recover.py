@@ -13,9 +13,9 @@ from pathlib import Path
 import msgspec
 import pytest
 
-from cube.agent.recovery import replayed
-from cube.agent.restoring import read_keys
-from cube.agent.whereabouts import read_home
+from cube.agent.addresses import read_home
+from cube.agent.offline.recovery import replayed
+from cube.agent.offline.restore import read_keys
 from cube.model import commands as c
 from cube.model.encoding.codec import encode_command
 from cube.model.ids import CommandId

@@ -5,7 +5,7 @@ from __future__ import annotations
 import msgspec
 import pytest
 
-from cube.cli.commands.job import volumes_left
+from cube.cli.commands.jobs.job import volumes_left
 from cube.cli.job_state import stop_s
 from cube.cli.waiting.rollout import tasks_gone
 from cube.model.views.jobs import GroupCounts, JobView

@@ -8,8 +8,8 @@ from pathlib import Path
 
 import pytest
 
-from cube.cli.commands import run_submission
-from cube.cli.commands.run_submission import Loss, Submission, submit
+from cube.cli.commands.jobs import run_submission
+from cube.cli.commands.jobs.run_submission import Loss, Submission, submit
 from cube.cli.exits import CONFLICT, FAILED, NOT_FOUND, OK, USAGE, CommandError
 from cube.cli.files.origin import origin_of
 from cube.client.client import Client

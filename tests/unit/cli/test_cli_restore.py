@@ -12,10 +12,10 @@ from pathlib import Path
 import msgspec
 import pytest
 
-from cube.agent import restoring
-from cube.agent.recovery import replayed
-from cube.agent.restoring import newest_saved, read_keys, read_saved
-from cube.api.handlers.raft_snapshot import encoded
+from cube.agent.offline import restore as restoring
+from cube.agent.offline.recovery import replayed
+from cube.agent.offline.restore import newest_saved, read_keys, read_saved
+from cube.api.handlers.cluster.raft_snapshot import encoded
 from cube.cli.install.systemd import start_command
 from cube.model import commands as c
 from cube.model.cluster import ClusterState

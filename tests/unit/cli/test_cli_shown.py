@@ -17,8 +17,8 @@ import pytest
 
 from cube.agent.run import _where_to_look
 from cube.agent.run import run as run_agent
-from cube.cli.commands.cp import _complaints
-from cube.cli.commands.job import first_job
+from cube.cli.commands.jobs.job import first_job
+from cube.cli.commands.tasks.cp import _complaints
 from cube.cli.errors import report
 from cube.cli.exits import CommandError
 from cube.cli.explanations import _with_figures, print_explanations

@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from cube.cli.commands.job import read_targets
+from cube.cli.commands.jobs.job import read_targets
 from cube.cli.exits import CommandError
 from cube.model.launch import LogChunk
 from cube.ports.cluster import MemberView
@@ -90,7 +90,7 @@ class Alone(FakeCluster):
 async def test_without_a_quorum_every_command_says_so_once_on_stderr(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr("cube.cli.commands.top.SAMPLE_S", 0.01)
+    monkeypatch.setattr("cube.cli.commands.tasks.top.SAMPLE_S", 0.01)
     async with served(cluster_type=Alone) as api:
         api.world.running(job_spec("shop"))
         for words in (

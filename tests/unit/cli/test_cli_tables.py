@@ -7,7 +7,7 @@ from collections.abc import Sequence
 import msgspec
 import pytest
 
-from cube.cli.commands.task import message_of
+from cube.cli.commands.tasks.task import message_of
 from cube.cli.output import fitted, table
 from tests.unit.cli.test_cli_shown import TASK
 

@@ -10,8 +10,8 @@ from types import SimpleNamespace
 
 import pytest
 
-from cube.cli.commands import run_directory
-from cube.cli.commands.run_directory import run_here
+from cube.cli.commands.jobs import run_directory
+from cube.cli.commands.jobs.run_directory import run_here
 from tests.fakes.client import FakeClient
 
 PROCESS = b'{"name": "x", "groups": {"main": {"driver": "process"}}}'

@@ -9,8 +9,8 @@ from typing import Any, cast
 
 import pytest
 
-from cube.cli.commands import logs_merge
-from cube.cli.commands.logs_merge import Line, Query, Sources, timed
+from cube.cli.commands.tasks import logs_merge
+from cube.cli.commands.tasks.logs_merge import Line, Query, Sources, timed
 from cube.client.client import Client
 from cube.client.errors import StreamBroken
 from cube.model.views.tasks import TaskView

@@ -309,7 +309,7 @@ def test_what_the_agent_says_of_the_end_cannot_drive_a_terminal(
         def close(self) -> None: ...
 
     monkeypatch.setattr(Client, "exec", lambda *_: Talk())
-    monkeypatch.setattr("cube.cli.commands.exec._task_of", lambda _, name: name)
+    monkeypatch.setattr("cube.cli.commands.tasks.exec._task_of", lambda _, name: name)
     assert run(["exec", "-T", "-n", "shop.web.0", "--", "x"]) == (1 if code is None else code)
     told = capfd.readouterr().err
     assert "?[2Jgone?" in told and "\x1b" not in told and len(told) < 2_000

@@ -7,7 +7,6 @@ import random
 import msgspec
 import pytest
 
-from cube.gossip.dice import Dice
 from cube.gossip.member import (
     ADDRESS_CHARS_MAX,
     META_BYTES_MAX,
@@ -27,6 +26,7 @@ from cube.gossip.packets import (
     decode,
     encode,
 )
+from cube.gossip.randomness import Dice
 from cube.gossip.rumours import RumourQueue
 from cube.gossip.settings import GossipSettings
 from cube.gossip.suspicion import Suspicion

@@ -8,7 +8,7 @@ from collections.abc import Sequence
 import msgspec
 
 from cube.agent.cluster_view import ahead_of_leader
-from cube.api.handlers.raft_snapshot import encoded
+from cube.api.handlers.cluster.raft_snapshot import encoded
 from cube.cluster.backups import AHEAD_MS, BackupLoop, failed_backups
 from cube.model.cluster import ClusterState
 from cube.model.encoding.saved_state import SavedHeader

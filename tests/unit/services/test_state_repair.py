@@ -8,7 +8,7 @@ from typing import Any, cast
 import msgspec
 import pytest
 
-from cube.api.handlers.raft_snapshot import encoded
+from cube.api.handlers.cluster.raft_snapshot import encoded
 from cube.cluster import state_feed
 from cube.cluster.state_digests import StateDigests
 from cube.cluster.state_feed import StateFeed

@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from cube.api.auth import CallerKind, identify
+from cube.api.security.auth import CallerKind, identify
 from cube.host import entropy
 from cube.host.file_disk import FileDisk
 from cube.model import commands as c

@@ -1,0 +1,282 @@
+"""A saved state becomes a cluster again: one voter, in a data directory that was empty."""
+
+from __future__ import annotations
+
+import os
+import shutil
+from collections.abc import Callable
+from pathlib import Path
+from typing import BinaryIO
+
+import msgspec
+
+from cube.agent.drivers import TASKS_DIRECTORY
+from cube.agent.offline.recovery import RAFT, free_path, make_order, now_text
+from cube.cluster.adapters.backup_files import (
+    list_backups,
+    open_backup,
+    open_regular,
+    read_head,
+    read_state,
+)
+from cube.host import entropy
+from cube.host.file_disk import FileDisk, sync_path, write_atomically
+from cube.host.system_clock import SystemClock
+from cube.model.cluster import ClusterState
+from cube.model.commands import Body, CreateToken
+from cube.model.encoding.saved_state import SavedHeader, check_signature
+from cube.model.errors import BadPacket, TooOld
+from cube.model.ids import ClusterId, NodeId
+from cube.model.levels import KEPT_DATA
+from cube.model.paths import OPERATOR_TOKEN_FILE
+from cube.model.security.rotation import RotationPhase
+from cube.model.security.trust import (
+    RESTORED_OPERATOR,
+    TOKENS_MAX,
+    CertificateIdentity,
+    NodeKeys,
+    NodeRole,
+    TokenRole,
+    format_api_token,
+    secret_hash,
+)
+from cube.raft.offline import TERM_LEAP, make_member
+from cube.statemachine import snapshot
+from cube.trust.adapters.authority import X509Certificates
+from cube.trust.adapters.envelope import open_envelope
+from cube.trust.joining.bootstrap import make_api_token
+from cube.trust.joining.certificates import CA, CA_KEY_PURPOSE, CERTIFICATE, KEY
+from cube.trust.joining.keyring import KEYS, cluster_gossip_keys, open_sealed
+from cube.trust.joining.record import RECORD, NodeRecord, write_record
+
+ASIDE = "before-restore-"  # with the time: where what was there is kept
+UNFINISHED = b'{"unfinished": "cube raft snapshot restore ended before its time: run it again"}\n'
+KEYS_BYTES_MAX = 64 << 10  # keys.json has a few hundred
+# What there may be in a directory that counts as empty: ours, and a file system's own.
+_NOTHING = frozenset({"lock", "lost+found"})
+
+
+class Saved(msgspec.Struct, frozen=True):
+    """A saved state, read and found whole."""
+
+    header: SavedHeader
+    state: ClusterState
+
+
+class NotEmpty(Exception):
+    """Somebody's data is there."""
+
+
+class ManyClusters(Exception):
+    """The directory has backups of several: only a person knows which one is meant."""
+
+
+class NoKeys(Exception):
+    """Neither given nor in the data directory."""
+
+
+def read_saved(path: Path, keys: NodeKeys, on_unsigned: Callable[[], None] | None = None) -> Saved:
+    """Read a saved state that is signed with one of the keys. Raises BadPacket, OSError.
+
+    A file without a signature is read only if `on_unsigned` is given and returns.
+    """
+    with open_regular(path) as file:
+        header = read_head(file)
+        if header.mac or on_unsigned is None:
+            check_signature(header, *keys.cluster_keys)
+        else:
+            on_unsigned()
+        return _load(file, header)
+
+
+def _load(file: BinaryIO, header: SavedHeader) -> Saved:
+    state = snapshot.load(b"".join(read_state(file, header)))
+    if (state.cluster_id, state.index) != (header.cluster_id, header.index):
+        raise BadPacket("its header is another state's")
+    return Saved(header, state)
+
+
+def newest_saved(
+    path: Path, keys: NodeKeys, on_skipped: Callable[[str, BadPacket], None]
+) -> Saved | None:
+    """Return the newest complete backup in a directory that is signed with the current cluster key.
+
+    The other key of a rotation does not count, because a removed node may have it. `on_skipped` is called
+    for the files that fail. Raises ManyClusters, TooOld, OSError.
+    """
+    directory = os.open(path, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
+    try:
+        found = list_backups(directory, keys.cluster_key, on_skipped)
+        if len({one.header.cluster_id for one in found}) > 1:
+            raise ManyClusters
+        for one in reversed(found):
+            try:
+                with open_backup(directory, one.name) as file:
+                    read_head(
+                        file
+                    )  # may have been replaced; the state must match the signed header
+                    return _load(file, one.header)
+            except TooOld:
+                raise
+            except BadPacket as error:
+                on_skipped(one.name, error)
+        return None
+    finally:
+        os.close(directory)
+
+
+def read_keys(path: Path) -> NodeKeys:
+    """Raises BadPacket, without what the file says: it might quote a key. Raises OSError."""
+    with path.open("rb") as file:
+        data = file.read(KEYS_BYTES_MAX)
+    try:
+        return msgspec.json.decode(data, type=NodeKeys)
+    except (msgspec.MsgspecError, ValueError, RecursionError):
+        raise BadPacket(f"{path} holds no keys of a node") from None
+
+
+def restore(
+    saved: Saved,
+    data_dir: Path,
+    raft_address: str,
+    names: tuple[str, ...],
+    keys: NodeKeys,
+    *,
+    is_insecure: bool,
+    is_forced: bool,
+) -> Path | None:
+    """The directory is a new node's, the only voter of the cluster with the saved state, without
+    any node of before. Where what was in it is kept, if anything was.
+
+    `names`: the hosts at which HTTPS clients will find the node. A kill leaves a directory that no
+    agent starts in, and that may be restored again. Raises NotEmpty, BadPacket (also for
+    keys of another cluster), Unavailable while an agent holds the directory, OSError.
+    """
+    disk = FileDisk(data_dir)
+    try:
+        there = sorted(path for path in data_dir.iterdir() if path.name not in _NOTHING)
+        is_begun = disk.read(RECORD) == UNFINISHED
+        if there and not (is_forced or is_begun or _is_only_keys(there)):
+            raise NotEmpty(str(data_dir))
+        _check_keys(saved.state, keys)
+        aside = _move_aside(disk, data_dir, there)
+        disk.replace(KEYS, msgspec.json.encode(keys))
+        node_id = NodeId(entropy.new_id())
+        _certify(disk, saved.state, keys, node_id, names)
+        more = () if is_insecure else _own_token(disk, saved.state)
+        _make_raft(data_dir, saved.state, raft_address, more)
+        record = NodeRecord(
+            node_id=node_id,
+            raft_address=raft_address,
+            cluster_id=saved.state.cluster_id,
+            cluster_name=saved.state.cluster_name,
+            created=True,
+            insecure=is_insecure,
+        )
+        write_record(disk, record)
+        return aside
+    finally:
+        disk.close()
+
+
+def _is_only_keys(there: list[Path]) -> bool:
+    return [path.name for path in there] == [KEYS]
+
+
+def own_keys(data_dir: Path) -> Path:
+    """Return the path of the keys in a data directory. Raises NoKeys."""
+    if not (data_dir / KEYS).is_file():
+        raise NoKeys
+    return data_dir / KEYS
+
+
+def _check_keys(state: ClusterState, keys: NodeKeys) -> None:
+    try:
+        cluster_gossip_keys(state.trust, keys, open_envelope)
+        needed = [state.trust.signing_ca[1]]
+        rotation = state.trust.rotation
+        if rotation is not None and rotation.phase is not RotationPhase.SPREAD:
+            needed.append(rotation.ca_key_sealed)  # without it, the rotation would never end
+        for sealed in filter(None, needed):
+            open_sealed(keys, open_envelope, CA_KEY_PURPOSE, sealed)
+    except BadPacket:
+        raise BadPacket(
+            "the keys are another cluster's, or of another time: they do not open this state"
+        ) from None
+
+
+def _move_aside(disk: FileDisk, data_dir: Path, there: list[Path]) -> Path | None:
+    """From here on no agent starts in the directory. What its tasks write stays: whoever is the
+    node next ends them."""
+    record = disk.read(RECORD)
+    is_a_node = record not in (None, UNFINISHED)
+    disk.replace(RECORD, UNFINISHED)
+    # Without a record, a directory called `tasks` is the user's, and the agent would delete in it.
+    staying = (RECORD,) if record is None else (RECORD, TASKS_DIRECTORY)
+    old = [path for path in there if path.name not in staying and not path.name.startswith(ASIDE)]
+    if not is_a_node and (not old or _is_only_keys(old)):
+        return None
+    aside = free_path(data_dir / f"{ASIDE}{now_text()}")
+    aside.mkdir(mode=0o700)
+    if record is not None and is_a_node:
+        write_atomically(aside / RECORD, record)
+    for path in old:
+        os.rename(path, aside / path.name)
+    sync_path(aside)
+    sync_path(data_dir)
+    return aside
+
+
+def _certify(
+    disk: FileDisk, state: ClusterState, keys: NodeKeys, node_id: NodeId, names: tuple[str, ...]
+) -> None:
+    """The node has a certificate of the cluster's CA, if there is one."""
+    ca_pem, ca_key_sealed = state.trust.signing_ca
+    if not ca_pem:
+        return
+    certificates = X509Certificates()
+    ca_key = open_sealed(keys, open_envelope, CA_KEY_PURPOSE, ca_key_sealed).decode()
+    key = certificates.make_key()
+    certificate = certificates.issue(
+        ca_pem,
+        ca_key,
+        certificates.make_request(key),
+        CertificateIdentity(ClusterId(state.cluster_id), NodeRole.NODE, node_id),
+        names,
+        SystemClock().now_ms(),
+    )
+    for name, pem in ((KEY, key), (CA, ca_pem), (CERTIFICATE, certificate)):
+        disk.replace(name, pem.encode())
+
+
+def _own_token(disk: FileDisk, state: ClusterState) -> tuple[Body, ...]:
+    """Creates a token of an operator, which is in the data directory, where the command line looks:
+    who restores a cluster may use it, though all tokens are lost."""
+    if not state.trust.ca_certificate_pem or len(state.trust.tokens) >= TOKENS_MAX:
+        return ()
+    token = make_api_token(entropy.secret)
+    disk.replace(OPERATOR_TOKEN_FILE, format_api_token(token).encode() + b"\n")
+    return (
+        CreateToken(
+            token.id,
+            secret_hash(token.secret),
+            TokenRole.OPERATOR,
+            description=RESTORED_OPERATOR,
+            key=X509Certificates().token_key(token.secret),
+        ),
+    )
+
+
+def _make_raft(
+    data_dir: Path, state: ClusterState, raft_address: str, more: tuple[Body, ...]
+) -> None:
+    fresh = data_dir / f"{RAFT}.restoring"
+    shutil.rmtree(fresh, ignore_errors=True)
+    # The old nodes are about to be removed. At an older level their volumes would be forgotten, and
+    # databases would start empty.
+    state = msgspec.structs.replace(state, level=max(state.level, KEPT_DATA))
+    order = make_order(state, None, state.term + TERM_LEAP, more)
+    slices = list(snapshot.dump_slices(state))
+    make_member(fresh, raft_address, state.index, state.term, slices, order)
+    os.rename(fresh, data_dir / RAFT)
+    sync_path(data_dir)

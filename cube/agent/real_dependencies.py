@@ -1,0 +1,139 @@
+"""What a real node has around it. All that a simulation replaces is made here."""
+
+from __future__ import annotations
+
+import asyncio
+import functools
+import importlib
+import socket
+from collections.abc import Mapping
+from dataclasses import dataclass
+from pathlib import Path
+
+from cube.agent.base import Base
+from cube.agent.dependencies import Outside
+from cube.agent.host import NodeHost
+from cube.agent.network import NodeNetworking
+from cube.agent.runtime.fatal_errors import end_with_log
+from cube.api.security.auth import Access
+from cube.cluster.adapters.backup_files import BackupFiles
+from cube.cluster.adapters.udp import UdpDatagrams
+from cube.cluster.leader_clock import LeaderClock
+from cube.cluster.member_addresses import MemberAddresses
+from cube.drivers.process.lease import FILE as LEASE_FILE
+from cube.drivers.process.lease import read_lease, write_lease
+from cube.host import entropy
+from cube.model.ids import ClusterId
+from cube.model.parsing.addresses import join_address
+from cube.ports.driver import Driver
+from cube.ports.remote import RemoteNodes
+from cube.raft.log import PySyncObjLog
+from cube.raft.settings import RaftSettings
+from cube.trust.adapters.gossip_seal import AesSeal
+from cube.trust.adapters.tickets import Ed25519Tickets
+from cube.trust.joining.record import NodeRecord
+from cube.worker.adapters.prober import SocketProber
+
+
+def make_access(base: Base) -> Access:
+    """Who may ask this node's API, by which names."""
+    config, trust = base.config, base.trust
+    named = (config.bind.address, base.advertise, base.me.name, socket.gethostname())
+    return Access(
+        tokens=not config.insecure,
+        node_of=trust.node_of,
+        node_tls=None if config.insecure else trust.tls.client,
+        peer=None if config.insecure else trust.tls.peer,
+        signer=Ed25519Tickets(),
+        hosts=frozenset(name.lower() for name in named),
+    )
+
+
+def make_log(base: Base, record: NodeRecord) -> tuple[PySyncObjLog, LeaderClock, MemberAddresses]:
+    """With the clock that stamps its entries, and where it looks for its members."""
+    config, raft, time = base.config, base.config.raft, base.time
+    leader_clock = LeaderClock(time, lambda: base.state().now_ms, lambda: time.is_sure)
+    places = MemberAddresses(base.feed)
+    log = PySyncObjLog(
+        record.member,
+        data_dir=base.data_dir / "raft",
+        replica=base.feed,
+        stamp=leader_clock.now_ms,
+        members=tuple(voter for voter in record.voters if voter != record.member),
+        settings=RaftSettings(
+            heartbeat_ms=raft.heartbeat_ms,
+            election_min_ms=raft.election_min_ms,
+            election_max_ms=raft.election_max_ms,
+            snapshot_every=raft.snapshot_every,
+        ),
+        joining=not record.created,
+        cluster=record.cluster_id or "",
+        lineage=record.lineage,
+        tls=base.trust,
+        listen_at=join_address(config.bind.address, config.bind.raft),
+        at=record.raft_address,
+        find=places,
+        on_fatal=functools.partial(end_with_log, config.node.data_dir),
+    )
+    return log, leader_clock, places
+
+
+@dataclass(frozen=True, kw_only=True)
+class RealOutside(Outside):
+    log: PySyncObjLog
+    seal: AesSeal
+    prober: SocketProber
+
+
+def make_outside(
+    base: Base,
+    host: NodeHost,
+    log: PySyncObjLog,
+    leader_clock: LeaderClock,
+    remote: RemoteNodes,
+    drivers: Mapping[str, Driver],
+    networking: NodeNetworking,
+) -> RealOutside:
+    bind, lease_file = base.config.bind, str(base.data_dir / LEASE_FILE)
+    cluster_id = ClusterId(base.records.now.cluster_id or "")
+    gossip_keys = base.keyring.known.gossip_keys
+    return RealOutside(
+        host=host,
+        clock=base.clock,
+        time=base.time,
+        disk=base.disk,
+        log=log,
+        feed=base.feed,
+        leader_clock=leader_clock,
+        datagrams=UdpDatagrams(bind.address, bind.gossip),
+        seal=AesSeal(cluster_id, base.node_id, gossip_keys, base.disk, base.clock.now_ms()),
+        remote=remote,
+        drivers=drivers,
+        prober=SocketProber(),
+        ports=networking.held,
+        launches=networking.launches,
+        values=base.values,
+        backups=_backup_files(base),
+        leased_from_ms=read_lease(lease_file),
+        write_lease=functools.partial(write_lease, lease_file),
+        new_id=entropy.short_id,
+        dice=entropy.dice(),
+        load_scheduler=load_numpy,
+    )
+
+
+def _backup_files(base: Base) -> BackupFiles | None:
+    directory = base.config.backup.directory
+    if not directory:
+        return None
+    return BackupFiles(
+        Path(directory),
+        base.data_dir,
+        base.config.gc.disk_free_min_bytes,
+        lambda: base.keyring.known.cluster_key,
+    )
+
+
+async def load_numpy() -> None:
+    """What the scheduler needs, on a thread."""
+    await asyncio.to_thread(importlib.import_module, "numpy")

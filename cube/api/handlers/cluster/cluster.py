@@ -1,0 +1,117 @@
+"""/v1/status, health of this node, and what operators ask of Raft and gossip."""
+
+from __future__ import annotations
+
+import contextlib
+
+import msgspec
+
+from cube.api import query, render
+from cube.api.bodies import read_json
+from cube.api.call import Call, Reply
+from cube.api.errors import Problem
+from cube.api.lookup import find_node
+from cube.api.security.auth import CallerKind
+from cube.model.cluster import Node
+from cube.model.errors import Unavailable
+from cube.model.views.answers import Page
+from cube.model.views.cluster import (
+    CallerView,
+    GossipMemberView,
+    NodeIdentity,
+    RaftView,
+    ReadyView,
+    StatusView,
+)
+from cube.ports.cluster import not_ready, silent_voters
+from cube.ports.log import Progress
+
+
+async def show_status(call: Call) -> Reply[StatusView]:
+    """Show the cluster's leader, voters and members, as this node sees them."""
+    cluster = call.api.cluster
+    members = cluster.members()
+    here = cluster.node_id()
+    node = call.state.nodes.get(here)
+    if node is not None:
+        name = node.name
+    else:  # joined, and its registration not applied yet
+        name = next((member.name for member in members if member.node_id == here), "")
+    identity = NodeIdentity(here, name, call.api.version)
+    nodes = call.api.nodes_by_member.of(call.state.nodes)
+    status = cluster.log_status()
+    silent = silent_voters(status, members, node.facts.member if node is not None else "")
+    warnings = () if call.identity.app else cluster.warnings()  # they name jobs and sites
+    view = render.status_view(call.state, identity, nodes, status, members, warnings, silent)
+    return call.json(msgspec.structs.replace(view, caller=_caller(call)))
+
+
+# What those who have no token's role may do is what such a token may.
+_ROLES = {CallerKind.TRUSTED: CallerKind.OPERATOR, CallerKind.NODE: CallerKind.VIEWER}
+
+
+def _caller(call: Call) -> CallerView:
+    actor, kind = call.actor, call.identity.kind
+    role = _ROLES.get(kind, kind)
+    return CallerView(render.name_of(call.state, actor), role.value, actor)
+
+
+async def livez(call: Call) -> Reply[ReadyView]:
+    """Check that this node's agent is running."""
+    return call.json(ReadyView("alive"))
+
+
+async def readyz(call: Call) -> Reply[ReadyView]:
+    """Check that this node is up to date and knows a leader."""
+    sentence = not_ready(call.api.cluster)
+    if sentence is not None:
+        raise Problem("not_ready", sentence, hint=call.api.cluster.joined_hint())
+    return call.json(ReadyView("ready"))
+
+
+class TransferBody(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
+    """`node`: id, unique prefix or name; None: any voter that has the log."""
+
+    node: str | None = None
+
+
+async def show_raft(call: Call) -> Reply[RaftView]:
+    """Show voters and learners, and how far each is behind in the log."""
+    cluster = call.api.cluster
+    progress: tuple[Progress, ...] = ()  # without a leader nobody knows
+    with contextlib.suppress(Unavailable):
+        progress = await cluster.progress()
+    nodes = call.api.nodes_by_member.of(call.state.nodes)
+    return call.json(render.raft_view(cluster.node_id(), nodes, cluster.log_status(), progress))
+
+
+async def transfer_leadership(call: Call) -> Reply[RaftView]:
+    """Hand over leadership, to the node that is named or to any voter that is up to date.
+
+    If the named node is the leader already, nothing changes.
+    """
+    to = await _heir(call)
+    status = call.api.cluster.log_status()
+    voters = {voter.address for voter in status.voters}
+    if to is not None and to.facts.member not in voters:
+        raise Problem("refused", f"{to.name} is not a voter, so it cannot become leader")
+    is_leader = to is not None and to.facts.member == status.leader
+    if not is_leader:
+        if len(voters) < 2:
+            raise Problem("refused", "there is no other voter to take over")
+        await call.api.cluster.transfer_leadership(None if to is None else to.id)
+        call.state = call.api.cluster.state()
+    return await show_raft(call)
+
+
+async def _heir(call: Call) -> Node | None:
+    body, _ = await read_json(call, TransferBody)
+    return None if body.node is None else await call.find(find_node, body.node)
+
+
+async def show_gossip(call: Call) -> Reply[Page[GossipMemberView]]:
+    """List the cluster's members, as gossip of this node sees them."""
+    members = call.api.cluster.members()
+    page, following = query.sorted_page(members, lambda member: member.node_id, call.query)
+    views = tuple(render.gossip_view(member) for member in page)
+    return call.json(Page(views, following, call.state.index))

@@ -1,0 +1,362 @@
+"""/v1/jobs: from bytes to a command, and from state to the job's view."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Sequence
+from typing import Annotated, NamedTuple
+
+import msgspec
+
+from cube.api import query, render
+from cube.api.bodies import (
+    check_media_type,
+    media_type,
+    read_body,
+    read_json,
+    read_nothing,
+    tree_of,
+    within,
+)
+from cube.api.call import JSON, Call, Reply
+from cube.api.errors import Problem
+from cube.api.handlers import images
+from cube.api.handlers.jobs import tags
+from cube.api.handlers.jobs.deployments import RollBackBody
+from cube.api.lookup import find_job, shown
+from cube.api.slots import JobStatus, JobSummary
+from cube.compose.project import Composed, keep_volume_names, parse_compose
+from cube.jobfile.read import parse_tree
+from cube.jobfile.render import render as render_spec
+from cube.jobfile.update import edits_of, taken_back
+from cube.model import commands
+from cube.model.cluster import ClusterState, Job, JobVersion
+from cube.model.deployment import deployment_id
+from cube.model.diagnostics.warnings import warnings
+from cube.model.ids import JobId
+from cube.model.job import COUNT_MAX, NAME_CHARS_MAX, SPECS_BYTES_MAX, JobSpec, JobType
+from cube.model.origin import API, is_origin
+from cube.model.outcome import Done, JobAccepted
+from cube.model.parsing.tree_text import TEXT_BYTES_MAX, json_tree, toml_tree
+from cube.model.views.answers import Page
+from cube.model.views.jobs import JobChanged, JobTree, JobValid, JobVersionView, JobView
+from cube.model.views.why import WhyView
+from cube.model.volume_claims import volume_names_of
+from cube.network.core import service_address
+from cube.ports.cluster import Proposed
+from cube.scheduler import dependencies, ports
+from cube.sites.core import proxy_job
+
+LOOKED_AT_ONCE = 10_000  # tasks, before the loop turns: some milliseconds
+TOML = "application/toml"
+COMPOSE = "compose"
+BODY: dict[str, object] = {JSON: JobTree, TOML: str, "application/yaml": str}
+_YAML = ("application/yaml", "application/x-yaml", "text/yaml", "text/x-yaml")
+
+
+class ScaleBody(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
+    group: str
+    count: Annotated[int, within(0, COUNT_MAX)]
+
+
+async def list_jobs(call: Call) -> Reply[Page[JobView]]:
+    """List jobs."""
+    state = call.state
+    types = query.words(call.query, "type", [word.value for word in JobType])
+    statuses = query.words(call.query, "status", [word.value for word in JobStatus])
+    prefix = call.query.get("prefix", "")
+    jobs = [
+        job
+        for job in call.api.slots.ordered(state)
+        if job.listed
+        and job.name.startswith(prefix)
+        and (types is None or job.spec.type.value in types)
+    ]
+    if statuses is not None:
+        jobs = [job for job, one in await summaries(call, jobs) if one.status.value in statuses]
+    page, following = query.page_by_name(jobs, lambda job: job.name, call.query)
+    views = tuple(
+        render.job_view(state, job, one, runs_max=1) for job, one in await summaries(call, page)
+    )
+    return call.json(Page(views, following, state.index))
+
+
+async def summaries(call: Call, jobs: Sequence[Job]) -> list[tuple[Job, JobSummary]]:
+    """By one state. Others have their turns in between: a hundred large jobs take a while."""
+    state, slots = call.state, call.api.slots
+    found: list[tuple[Job, JobSummary]] = []
+    enough = slots.looks + LOOKED_AT_ONCE
+    for job in jobs:
+        found.append((job, slots.summary(state, job)))
+        if slots.looks >= enough:
+            await asyncio.sleep(0)
+            enough = slots.looks + LOOKED_AT_ONCE
+    return found
+
+
+async def show_job(call: Call) -> Reply[JobView]:
+    """Show a job."""
+    job = find_job(call.state, call.path("job"))
+    view = render.job_view(call.state, job, call.api.slots.summary(call.state, job))
+    return call.json(view, headers={"ETag": f'"{job.version}"'})
+
+
+async def submit_job(call: Call) -> Reply[JobChanged]:
+    """Create a job, or roll out a new version of it.
+
+    The same job again changes nothing, and makes no new version.
+    """
+    expected = call.expected_version()
+    format_, origin = _format(call), _origin(call)
+    spec, data, notes, edited = await read_job(call)
+    edits: tuple[str, ...] = ()
+    same: tuple[str, ...] = ()
+    if edited is not None:  # the same job as before, but for what was changed by command
+        newest, edits, same = edited
+        format_, origin = newest.format, newest.origin
+        expected = newest.version if expected is None else expected
+    found = await tags.ask(call, spec, same)
+    body = commands.SubmitJob(
+        spec, JobId(call.api.new_id()), expected, SPECS_BYTES_MAX, format_, origin, edits,
+        may_restore_groups=True, same_images=same, tags=found.digests,
+    )  # fmt: skip
+    proposed = await call.propose(body, data)
+    return _changed(call, spec.name, proposed, (*notes, *found.notes))
+
+
+def _origin(call: Call) -> str:
+    """Where the job comes from, as the client says: JobVersion.origin."""
+    text = call.query.get("origin", API)
+    if not is_origin(text):
+        raise Problem("bad_parameter", "origin: must be command, api or files PROJECT")
+    return text
+
+
+def _format(call: Call) -> str:
+    """Of the file that the job was written in: JobVersion.format."""
+    if media_type(call) in _YAML:
+        return COMPOSE
+    return "".join(query.words(call.query, "format", (COMPOSE,)) or ())
+
+
+async def validate_job(call: Call) -> Reply[JobValid]:
+    """Check a job without submitting it, and return it with every default filled in."""
+    spec, _, notes, _ = await read_job(call)
+    return call.json(
+        JobValid(
+            valid=True,
+            name=spec.name,
+            spec=render_spec(spec),
+            warnings=notes,
+        )
+    )
+
+
+class _ReadJob(NamedTuple):
+    spec: JobSpec
+    data: bytes  # the body
+    notes: tuple[str, ...]
+    edited: _Edited | None = None
+
+
+class _Edited(NamedTuple):
+    """The version that `cube update` changes, JobVersion.edits of the next one, and the images that it has
+    from there: all but the one that was named."""
+
+    version: JobVersion
+    edits: tuple[str, ...]
+    same_images: tuple[str, ...]
+
+
+async def read_job(call: Call) -> _ReadJob:
+    """The job, the body, and what it asks for in vain, in this version of Cube and in this cluster.
+    The parameter `edit`: it is the newest version with a change, and not another file's; `image`: what that
+    change names.
+
+    Raises Problem: not TOML, JSON or YAML (400), or not a job (422, every error of it)."""
+    if media_type(call) not in _YAML:
+        check_media_type(call, JSON, TOML, _YAML[0])
+    data = await _read_text(call)
+    kind, state, is_edit = media_type(call), call.state, query.flag(call.query, "edit")
+
+    def read() -> _ReadJob:
+        spec, notes = _job_of(kind, data, state)
+        if is_edit:
+            newest = find_job(state, spec.name).versions[-1]
+            edits = edits_of(newest.edits, newest.spec, spec)
+            named = {group.image for group in newest.spec.groups.values()}
+            same = tuple(sorted(named - {"", call.query.get("image", "")}))
+            return _ReadJob(spec, data, notes, _Edited(newest, edits, same))
+        known = state.job_named(spec.name)
+        lost = [] if known is None else taken_back(known.versions[-1].edits, known.spec, spec)
+        return _ReadJob(spec, data, (*lost, *notes))
+
+    return await call.in_thread(read, len(data))
+
+
+def _job_of(kind: str, data: bytes, state: ClusterState) -> tuple[JobSpec, tuple[str, ...]]:
+    if kind in _YAML:
+        composed = parse_compose(data)
+        assert isinstance(composed, Composed), "without a directory no files are wanted"
+        composed = keep_volume_names(composed, volume_names_of(state, composed.spec.name))
+        spec, notes = composed.spec, composed.warnings
+    else:
+        spec, notes = parse_tree(tree_of(data, toml_tree if kind == TOML else json_tree)), ()
+    return spec, (
+        *notes,
+        *warnings(spec),
+        *dependencies.warnings(state, spec),
+        *ports.warnings(state, spec),
+        *proxy_job.warnings(state, spec),
+        *service_address.warnings(state, spec),
+        *images.warnings(state, spec),
+    )
+
+
+async def _read_text(call: Call) -> bytes:
+    data = await read_body(call)
+    if len(data) > TEXT_BYTES_MAX:
+        raise Problem("too_large", f"the job has {len(data)} bytes; the limit is {TEXT_BYTES_MAX}")
+    return data
+
+
+async def delete_job(call: Call) -> Reply[JobChanged]:
+    """Remove a job and stop its tasks."""
+    name = call.path("job")
+    data = await read_nothing(call)
+    if call.state.job_named(name) is None:
+        await call.catch_up()  # the answer tells its version
+    version = find_job_version(call, name)
+    proposed = await call.propose(commands.DeleteJob(name), data)
+    return _done(call, name, version, proposed, status=202)
+
+
+async def scale_job(call: Call) -> Reply[JobChanged]:
+    """Set the number of tasks of a group."""
+    name = call.path("job")
+    expected = call.expected_version()
+    body, data = await read_json(call, ScaleBody)
+    if not 0 <= body.count <= COUNT_MAX:
+        raise Problem("invalid", f"count: must be between 0 and {COUNT_MAX}")
+    if len(body.group) > NAME_CHARS_MAX:
+        raise Problem("not_found", f"job {shown(name)} has no group {shown(body.group)}")
+    await call.find(lambda state: _check_scale(state.job_named(name), body))
+    command = commands.ScaleJob(name, {body.group: body.count}, expected)
+    return _changed(call, name, await call.propose(command, data))
+
+
+def _check_scale(job: Job | None, body: ScaleBody) -> None:
+    """Raises Problem. A sentence with all groups of a job is not for `apply`, whose refusals are kept."""
+    if job is None:
+        return
+    groups = job.spec.groups
+    if body.group not in groups:
+        known = ", ".join(sorted(groups))
+        raise Problem(
+            "not_found", f"job {job.name} has no group {shown(body.group)}; it has {known}"
+        )
+    more = body.count - groups[body.group].count
+    count = sum(group.count for group in groups.values()) + more
+    if more > 0 and count > COUNT_MAX:
+        raise Problem(
+            "invalid", f"count: {count} tasks in total; a job can have at most {COUNT_MAX}"
+        )
+
+
+async def restart_job(call: Call) -> Reply[JobChanged]:
+    """Restart all tasks of a job, as its update policies say."""
+    name = call.path("job")
+    expected = call.expected_version()
+    data = await read_nothing(call)
+    command = commands.RestartJob(name, expected, asks_anew=True)
+    return _changed(call, name, await call.propose(command, data))
+
+
+async def roll_back_job(call: Call) -> Reply[JobChanged]:
+    """Roll a job back to an older version, as a new version."""
+    name = call.path("job")
+    expected = call.expected_version()
+    body, data = await read_json(call, RollBackBody)
+    if body.version is not None and body.version < 1:
+        raise Problem("invalid", "version: must be 1 or more")
+    command = commands.RollBackJob(name, body.version, expected)
+    return _changed(call, name, await call.propose(command, data))
+
+
+async def stop_job(call: Call) -> Reply[JobChanged]:
+    """Stop all tasks of a job, and keep the job."""
+    name = call.path("job")
+    data = await read_nothing(call)
+    proposed = await call.propose(commands.StopJob(name), data)
+    return _done(call, name, find_job_version(call, name), proposed)
+
+
+async def start_job(call: Call) -> Reply[JobChanged]:
+    """Start a job that was stopped."""
+    name = call.path("job")
+    data = await read_nothing(call)
+    proposed = await call.propose(commands.StartJob(name), data)
+    return _done(call, name, find_job_version(call, name), proposed)
+
+
+async def list_versions(call: Call) -> Reply[Page[JobVersionView]]:
+    """List the versions of a job that are kept for a rollback."""
+    job = find_job(call.state, call.path("job"))
+    views = tuple(render.version_view(call.state, version) for version in job.versions)
+    return call.json(Page(views, None, call.state.index))
+
+
+async def explain_job(call: Call) -> Reply[WhyView]:
+    """Explain why tasks of a job are not running as wanted, and suggest fixes."""
+    job = find_job(call.state, call.path("job"))
+    async with call.api.thinking.turn(call.actor):
+        found = await call.api.cluster.why(call.state, job.name)
+    explanations = tuple(render.explanation_view(one) for one in found)
+    status = (await call.slots_of(job)).status.value
+    return call.json(WhyView(job.name, status, explanations, call.state.index))
+
+
+def find_job_version(call: Call, name: str) -> int:
+    """0 when there is no such job here: apply decides, this is for display."""
+    job = call.state.job_named(name)
+    return 0 if job is None else job.version
+
+
+def _changed(
+    call: Call, name: str, proposed: Proposed, found_warnings: tuple[str, ...] = ()
+) -> Reply[JobChanged]:
+    outcome = proposed.outcome
+    assert isinstance(outcome, JobAccepted), outcome
+    view = JobChanged(
+        name=name,
+        version=outcome.version,
+        changed=outcome.changed,
+        deployment_id=_deployment_id(call, name, outcome.version),
+        index=proposed.index,
+        warnings=found_warnings,
+    )
+    return call.json(view, status=201 if outcome.created else 200)
+
+
+def _deployment_id(call: Call, name: str, version: int) -> str | None:
+    """Of the version, while it is the job's newest; None: jobs of this type have none."""
+    job = call.state.job_named(name)
+    deployment = None if job is None else job.deployment
+    if deployment is None or deployment.version != version:
+        return None
+    return deployment_id(name, version)
+
+
+def _done(
+    call: Call, name: str, version: int, proposed: Proposed, status: int = 200
+) -> Reply[JobChanged]:
+    outcome = proposed.outcome
+    assert isinstance(outcome, Done), outcome
+    view = JobChanged(
+        name=name,
+        version=version,
+        changed=outcome.changed,
+        deployment_id=_deployment_id(call, name, version),
+        index=proposed.index,
+    )
+    return call.json(view, status=status)

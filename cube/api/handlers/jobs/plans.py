@@ -1,0 +1,234 @@
+"""/v1/jobs/plan and /v1/nodes/{node}/plan: what would come of it, and nothing is changed.
+
+The node's scheduler does a dry run of the very command that a write would propose. So plans are POSTs
+that read: they take `min_index` and the like, and any viewer may ask.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable
+
+import msgspec
+
+from cube.api import render
+from cube.api.bodies import Duration, read_json
+from cube.api.call import Call, Reply, View
+from cube.api.errors import Problem, invalid, refused
+from cube.api.handlers.jobs import tags
+from cube.api.handlers.jobs.jobs import read_job
+from cube.api.lookup import find_node
+from cube.jobfile.diff import spec_changes
+from cube.model import commands
+from cube.model.cluster import ClusterState, Job, JobVersion
+from cube.model.diagnostics.dry_run import DryRun, GroupEffect, JobEffect, Move
+from cube.model.ids import JobId
+from cube.model.images.references import digest_in, pinned
+from cube.model.job import GROUPS_MAX, MOUNTS_MAX, SPECS_BYTES_MAX, JobSpec
+from cube.model.lifecycle import NodeStatus
+from cube.model.outcome import JobAccepted, Rejected
+from cube.model.security.apps import App, NameKind
+from cube.model.storage.stored_values import Stored, StoredVersion, parse_key, refs_of
+from cube.model.units import parse_duration_ms
+from cube.model.views.dry_runs import (
+    ChangeView,
+    GroupEffectView,
+    JobEffectView,
+    JobPlanView,
+    MoveView,
+    NodePlanView,
+    PlacementView,
+)
+from cube.statemachine.handlers.apps import free_names, not_owned
+
+ACTIONS = ("drain", "lose")
+STORED_MAX = GROUPS_MAX * MOUNTS_MAX  # more than a job can mount
+DRAIN_DEADLINE = "5m"  # what `cube node drain` gives
+
+
+class NodePlanBody(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
+    action: str
+    deadline: Duration = DRAIN_DEADLINE
+
+
+async def plan_job(call: Call) -> Reply[JobPlanView]:
+    """Show what submitting a job would change and where its tasks would run. Nothing is changed."""
+    spec, _, notes, edited = await read_job(call)
+    same = () if edited is None else edited.same_images
+    found = await tags.ask(call, spec, same)
+    notes = (*notes, *found.notes)
+    command = commands.SubmitJob(
+        spec, JobId(call.api.new_id()), specs_bytes_max=SPECS_BYTES_MAX, may_restore_groups=True,
+        same_images=same, tags=found.digests,
+    )  # fmt: skip
+    state = _with_stored(call.state, call.query.get("stored", ""))
+    if call.identity.app:
+        state = _with_new_names(call, state, spec)
+    return await _foreseen(call, state, command, lambda found: _job_plan(state, spec, notes, found))
+
+
+def _with_new_names(call: Call, state: ClusterState, spec: JobSpec) -> ClusterState:
+    """Give the caller's application the names that `cube run` would take: a dry run has no actor.
+
+    Raise Problem if the job's name is not among them.
+    """
+    app, job = call.identity.app, NameKind.JOB.of(spec.name)
+    known = state.apps[app]
+    stored = (NameKind(one.kind.value).of(one.name) for one in state.stored.values())
+    owned = {*known.owned, *free_names(call.api.cluster.state(), app, (job, *stored))}
+    if job not in owned:
+        raise Problem("forbidden", not_owned(app, job))
+    return msgspec.structs.replace(state, apps={app: App(tuple(sorted(owned)), known.granted)})
+
+
+def _with_stored(state: ClusterState, text: str) -> ClusterState:
+    """The state as if each of these secrets and configs, KIND/NAME with commas between them, had another
+    value than now. Raises Problem."""
+    keys = text.split(",") if text else []
+    stored = state.stored
+    for key in keys[:STORED_MAX]:
+        try:
+            ref = parse_key(key)
+        except ValueError:
+            raise Problem("invalid", "stored: must be config/NAME or secret/NAME") from None
+        known = stored.get(key)
+        version = 1 if known is None else known.newest.version + 1
+        newest = StoredVersion(version=version, data=b"", fingerprint=b"", size_bytes=0)
+        older = () if known is None else known.versions
+        stored = stored.set(key, Stored(kind=ref.kind, name=ref.name, versions=(*older, newest)))
+    return msgspec.structs.replace(state, stored=stored)
+
+
+def _job_plan(
+    state: ClusterState, spec: JobSpec, notes: tuple[str, ...], found: DryRun
+) -> JobPlanView:
+    assert isinstance(found.outcome, JobAccepted), found.outcome
+    assert found.submitted is not None
+    old = state.job_named(spec.name)
+    own = next((effect for effect in found.jobs if effect.job == spec.name), _NOTHING)
+    changes = spec_changes(None if old is None else old.spec, spec)
+    return JobPlanView(
+        name=spec.name,
+        version=0 if old is None else old.version,
+        changed=found.outcome.changed,
+        changes=tuple(ChangeView(one.path, one.old, one.new) for one in changes)
+        + _newer_values(state, old, spec)
+        + _newer_images(state, old, found.submitted),
+        groups=_groups(own, tuple(sorted(spec.groups))),
+        placements=tuple(
+            PlacementView(move.group, move.slot, move.node) for move in own.moves if move.node
+        ),
+        moves=_moves(own.moves),
+        explanations=tuple(render.explanation_view(one) for one in own.explanations),
+        others=tuple(_effect(effect) for effect in found.jobs if effect is not own),
+        warnings=notes,
+        fails=own.fails,
+        cut=found.cut,
+        index=found.index,
+        cluster_images=render.cluster_images(state, found.submitted),
+    )
+
+
+def _newer_images(state: ClusterState, old: Job | None, new: JobVersion) -> tuple[ChangeView, ...]:
+    """Of the groups that keep the image's name: those for which its tag means another one by now."""
+    if old is None:
+        return ()
+    found, before = [], old.versions[-1]
+    images = (*render.cluster_images(state, new), *new.looked_up)
+    for name, group in sorted(new.spec.groups.items()):
+        image = group.image
+        was, now = before.digests.get(image, ""), new.digests.get(image, "")
+        is_kept = name in old.spec.groups and old.spec.groups[name].image == image
+        if is_kept and image in images and now != was and not digest_in(image):
+            found.append(ChangeView(f"groups.{name}.image", pinned(image, was), pinned(image, now)))
+    return tuple(found)
+
+
+def _newer_values(state: ClusterState, old: Job | None, spec: JobSpec) -> tuple[ChangeView, ...]:
+    """Of the secrets and configs that the job has and keeps: those that it would get in a newer version."""
+    uses = {} if old is None else old.versions[-1].uses
+    found = []
+    for ref in refs_of(spec):
+        stored, version = state.stored.get(ref.key), uses.get(ref.key, 0)
+        if version and stored is not None and stored.newest.version != version:
+            path = f"{ref.kind.value}s.{ref.name}"
+            found.append(ChangeView(path, version, stored.newest.version))
+    return tuple(found)
+
+
+async def plan_node(call: Call) -> Reply[NodePlanView]:
+    """Show which tasks would move if a node were drained or lost. Nothing is changed."""
+    node = find_node(call.state, call.path("node"))
+    body, _ = await read_json(call, NodePlanBody)
+    if body.action not in ACTIONS:
+        raise invalid("action", f"must be one of {', '.join(ACTIONS)}")
+    command: commands.SetNodeStatus | commands.SetDrain
+    if body.action == "lose":
+        reason = "as if it were lost"
+        command = commands.SetNodeStatus(call.state.term, node.id, NodeStatus.DOWN, reason)
+    else:
+        try:
+            deadline_ms = parse_duration_ms(body.deadline)
+        except ValueError as error:
+            raise invalid("deadline", str(error)) from None
+        command = commands.SetDrain(node.id, deadline_ms)
+    return await _foreseen(
+        call, call.state, command, lambda found: _node_plan(node.name, body.action, found)
+    )
+
+
+def _node_plan(node: str, action: str, found: DryRun) -> NodePlanView:
+    return NodePlanView(
+        node=node,
+        action=action,
+        fits=not any(effect.displaced for effect in found.jobs),
+        jobs=tuple(_effect(effect) for effect in found.jobs if effect.groups),
+        cut=found.cut,
+        index=found.index,
+    )
+
+
+async def _foreseen(
+    call: Call,
+    state: ClusterState,
+    body: commands.SubmitJob | commands.SetDrain | commands.SetNodeStatus,
+    shown: Callable[[DryRun], View],
+) -> Reply[View]:
+    """What would come of the command, as `shown` tells it: with a hundred thousand tasks that takes a
+    while, too. Raises Problem when the command itself would be refused."""
+    async with call.api.thinking.turn(call.actor):
+        found = await call.api.cluster.dry_run(state, body)
+        if isinstance(found.outcome, Rejected):
+            raise refused(found.outcome)
+        return await asyncio.to_thread(lambda: call.json(shown(found)))
+
+
+_NOTHING = JobEffect("", {})
+
+
+def _groups(effect: JobEffect, names: tuple[str, ...] = ()) -> dict[str, GroupEffectView]:
+    """`names`: groups to tell of though nothing changes in them."""
+    found: dict[str, GroupEffectView] = {}
+    for name in sorted({*effect.groups, *names}):
+        one = effect.groups.get(name, GroupEffect())
+        found[name] = GroupEffectView(
+            one.create, one.stop, one.update_in_place, one.replace, one.unplaced
+        )
+    return found
+
+
+def _moves(moves: tuple[Move, ...]) -> tuple[MoveView, ...]:
+    return tuple(
+        MoveView(move.group, move.slot, move.came_from or None, move.node or None) for move in moves
+    )
+
+
+def _effect(effect: JobEffect) -> JobEffectView:
+    return JobEffectView(
+        job=effect.job,
+        groups=_groups(effect),
+        moves=_moves(effect.moves),
+        explanations=tuple(render.explanation_view(one) for one in effect.explanations),
+        displaced=effect.displaced,
+        fails=effect.fails,
+    )

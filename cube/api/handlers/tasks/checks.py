@@ -1,0 +1,115 @@
+"""A task's health checks with their last answers, which only the task's node has."""
+
+from __future__ import annotations
+
+import asyncio
+
+import aiohttp
+import msgspec
+
+from cube.api import forwarding
+from cube.api.call import Call
+from cube.api.errors import Problem
+from cube.api.render import rfc3339
+from cube.api.security.auth import FORWARDED
+from cube.api.slots import Unplaced
+from cube.model.cluster import Node
+from cube.model.diagnostics.checks import asked, target_of
+from cube.model.job import CheckSpec, GroupSpec
+from cube.model.lifecycle import Health, NodeStatus, TaskState
+from cube.model.reasons import IMAGE_CHECK
+from cube.model.task import Task
+from cube.model.views.tasks import CheckView
+
+# Whoever asks for a task waits no longer for these: its node may have just died.
+ANSWER_S = 1.0
+
+
+class _Told(msgspec.Struct, frozen=True):
+    """What is read of another node's answer. Older ones say nothing of checks."""
+
+    checks: tuple[CheckView, ...] = ()
+
+
+async def check_views(call: Call, row: Task | Unplaced) -> tuple[CheckView, ...]:
+    """All that the group has."""
+    if isinstance(row, Unplaced):
+        group = row.job.spec.groups[row.group]
+        return tuple(_view(check, _planned_port(group, check)) for check in group.checks)
+    found = call.state.group_of(row)
+    if found is None:
+        return ()
+    views = tuple(_view(check, _port(row, check)) for check in found.checks)
+    if row.state is not TaskState.RUNNING:
+        return views
+    if not views:
+        return _of_image(row)
+    if row.node_id == call.api.cluster.node_id():
+        return tuple(_answered(call, row, view) for view in views)
+    if FORWARDED in call.request.headers:  # it has moved: whoever passed this on does without
+        return views
+    node = call.state.nodes.get(row.node_id)
+    if node is None:
+        return views
+    told = await _ask(call, row, node)
+    if told is None:
+        silence = f"node {node.name} is not responding"
+        return tuple(msgspec.structs.replace(view, answer=silence) for view in views)
+    return told or views
+
+
+def _view(check: CheckSpec, target: int) -> CheckView:
+    return CheckView(
+        name=check.name,
+        type=check.type.value,
+        target=asked(check, target),
+        every=check.interval_ms / 1000,
+    )
+
+
+def _port(task: Task, check: CheckSpec) -> int:
+    return next((target_of(port, task.driver) for port in task.ports if port.name == check.port), 0)
+
+
+def _planned_port(group: GroupSpec, check: CheckSpec) -> int:
+    port = group.ports.get(check.port)
+    return 0 if port is None else port.target
+
+
+def _answered(call: Call, task: Task, view: CheckView) -> CheckView:
+    answer = call.api.cluster.local_tasks.last_answer(task, view.name)
+    if answer is None:
+        return view
+    return msgspec.structs.replace(
+        view, passing=answer.is_healthy, answer=answer.message, at=rfc3339(answer.at_ms)
+    )
+
+
+def _of_image(task: Task) -> tuple[CheckView, ...]:
+    """The engine makes it, and the state has what came of it."""
+    if task.health is Health.NONE:
+        return ()
+    passing = None if task.health is Health.UNKNOWN else task.health is Health.HEALTHY
+    answer = task.message.removeprefix(f"check {IMAGE_CHECK}: ") if passing is False else ""
+    view = CheckView(
+        name=IMAGE_CHECK, type="image", target="HEALTHCHECK of the image", passing=passing,
+        answer=answer,
+    )  # fmt: skip
+    return (view,)
+
+
+async def _ask(call: Call, task: Task, node: Node) -> tuple[CheckView, ...] | None:
+    """The task's node. None: it did not answer."""
+    if node.status is not NodeStatus.READY:
+        return None
+    try:
+        async with (
+            asyncio.timeout(ANSWER_S),
+            forwarding.opened(call, node, f"/v1/tasks/{task.id}") as upstream,
+        ):
+            if upstream.status != 200:
+                return None
+            told = await forwarding.read_short(upstream)
+        return msgspec.json.decode(told, type=_Told).checks
+    except (Problem, aiohttp.ClientError, TimeoutError, msgspec.MsgspecError):
+        return None

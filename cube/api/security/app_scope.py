@@ -1,0 +1,136 @@
+"""What a token of one application may ask, and the part of the state that it sees.
+
+Handlers read `Call.state`, which is `view_for` of the state for such a token. Writes are decided by
+cube.statemachine.handlers.apps.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping
+from typing import TypeVar
+
+import immutables
+import msgspec
+
+from cube.api.security.auth import Role
+from cube.model import events as e
+from cube.model.cluster import ClusterState
+from cube.model.ids import NodeId, TaskId
+from cube.model.security.apps import App, NameKind
+from cube.model.task_ids import TaskIdSet
+
+K = TypeVar("K")
+V = TypeVar("V")
+Outer = TypeVar("Outer")
+
+EXEC = "GET /v1/tasks/{task}/exec"
+# Every other route is refused. A route may be listed only if it finds its objects in `Call.state` before
+# it forwards the request or asks a driver: other nodes answer forwarded reads without a filter.
+_OPEN_TO_APPS = """
+    GET /v1/status, GET /v1/events, GET /v1/services, GET /v1/services/{service}, GET /v1/cluster/settings,
+    GET /v1/cluster/ca, POST /v1/sign-in/codes, GET /v1/nodes, GET /v1/nodes/{node}, GET /v1/volumes,
+    GET /v1/apps, GET /v1/jobs, POST /v1/jobs, POST /v1/jobs/validate, POST /v1/jobs/plan,
+    GET /v1/jobs/{job}, DELETE /v1/jobs/{job}, POST /v1/jobs/{job}/scale, POST /v1/jobs/{job}/restart,
+    POST /v1/jobs/{job}/rollback, POST /v1/jobs/{job}/stop, POST /v1/jobs/{job}/start,
+    GET /v1/jobs/{job}/runs, POST /v1/jobs/{job}/run, GET /v1/jobs/{job}/versions, GET /v1/jobs/{job}/why,
+    GET /v1/jobs/{job}/tags, GET /v1/jobs/{job}/logs, GET /v1/deployments,
+    GET /v1/deployments/{deployment}, POST /v1/deployments/{deployment}/promote,
+    POST /v1/deployments/{deployment}/pause, POST /v1/deployments/{deployment}/resume,
+    POST /v1/deployments/{deployment}/fail, GET /v1/tasks, GET /v1/tasks/{task}, DELETE /v1/tasks/{task},
+    GET /v1/tasks/{task}/logs, GET /v1/tasks/{task}/stats, POST /v1/tasks/{task}/restart,
+    POST /v1/tasks/{task}/signal, GET /v1/tasks/{task}/exec, GET /v1/secrets, POST /v1/secrets,
+    GET /v1/secrets/{name}, PUT /v1/secrets/{name}, DELETE /v1/secrets/{name},
+    POST /v1/secrets/{name}/compare, GET /v1/configs, POST /v1/configs, GET /v1/configs/{name},
+    PUT /v1/configs/{name}, DELETE /v1/configs/{name}, GET /v1/configs/{name}/value, GET /v1/images,
+    GET /v1/images/{image:.+}, DELETE /v1/images/{image:.+}, GET /v2/, GET /v2/_catalog,
+    GET /v2/{name}/tags/list, GET /v2/{name}/referrers/{digest}, GET /v2/{name}/manifests/{reference},
+    HEAD /v2/{name}/manifests/{reference}, PUT /v2/{name}/manifests/{reference},
+    DELETE /v2/{name}/manifests/{reference}, GET /v2/{name}/blobs/{digest}, HEAD /v2/{name}/blobs/{digest},
+    POST /v2/{name}/blobs/uploads/, GET /v2/{name}/blobs/uploads/{upload},
+    PATCH /v2/{name}/blobs/uploads/{upload}, PUT /v2/{name}/blobs/uploads/{upload},
+    DELETE /v2/{name}/blobs/uploads/{upload}
+"""
+APP_ROUTES = frozenset(route.strip() for route in _OPEN_TO_APPS.split(","))
+
+
+def role_for_apps(method: str, path: str, role: Role) -> Role | None:
+    """Return the role that an application's token needs for a route, or None if the route is closed."""
+    route = f"{method} {path}"
+    if route not in APP_ROUTES:
+        return None
+    return Role.DEPLOYER if route == EXEC else role
+
+
+def view_for(state: ClusterState, app: str) -> ClusterState:
+    """Return the state with only the application's objects, what it was granted, and the nodes.
+
+    The result is built up from an empty state, so a new field stays hidden until it is added here.
+    """
+    record = state.apps.get(app, App())
+    owned, usable = set(record.owned), {*record.owned, *record.granted}
+    jobs = _where(state.jobs, lambda _, job: NameKind.JOB.of(job.name) in owned)
+    tasks = immutables.Map(
+        (id_, state.tasks[id_]) for job_id in jobs for id_ in state.ids_of_job(job_id)
+    )
+    by_node: dict[NodeId, list[TaskId]] = {}
+    for task in tasks.values():
+        by_node.setdefault(task.node_id, []).append(task.id)
+    tokens = {id_: token for id_, token in state.trust.tokens.items() if token.app == app}
+    return ClusterState(
+        cluster_id=state.cluster_id,
+        cluster_name=state.cluster_name,
+        settings=state.settings,
+        level=state.level,
+        trust=msgspec.structs.replace(state.trust, tokens=tokens, join_tokens=()),
+        index=state.index,
+        term=state.term,
+        now_ms=state.now_ms,
+        nodes=state.nodes,
+        node_names=state.node_names,
+        reserved=state.reserved,
+        task_numbers=state.task_numbers,
+        apps={app: record},
+        jobs=jobs,
+        job_names=_where(state.job_names, lambda _, id_: id_ in jobs),
+        removed=_where(state.removed, lambda name, _: NameKind.JOB.of(name) in owned),
+        service_numbers=_where(state.service_numbers, lambda _, id_: id_ in jobs),
+        published=_where(state.published, lambda _, ids: all(id_ in jobs for id_ in ids)),
+        tasks=tasks,
+        tasks_by_job=_where(state.tasks_by_job, lambda id_, _: id_ in jobs),
+        tasks_by_node=immutables.Map((node, TaskIdSet(ids)) for node, ids in by_node.items()),
+        tasks_by_state=_inner(state.tasks_by_state, lambda id_, _: id_ in tasks),
+        preempted=_where(state.preempted, lambda id_, _: id_ in tasks),
+        ports=_inner(state.ports, lambda _, id_: id_ in tasks),
+        ending=_inner(state.ending, lambda id_, _: id_ in tasks),
+        volumes=_inner(state.volumes, lambda _, one: NameKind.JOB.of(one.job) in owned),
+        stored=_where(state.stored, lambda _, one: f"{one.kind.value}={one.name}" in usable),
+        repositories=_where(state.repositories, lambda name, _: NameKind.IMAGE.of(name) in usable),
+        certificates=_where(state.certificates, lambda host, _: NameKind.SITE.of(host) in usable),
+    )
+
+
+def _where(items: Mapping[K, V], keep: Callable[[K, V], bool]) -> immutables.Map[K, V]:
+    return immutables.Map((key, value) for key, value in items.items() if keep(key, value))
+
+
+def _inner(
+    maps: Mapping[Outer, immutables.Map[K, V]], keep: Callable[[K, V], bool]
+) -> immutables.Map[Outer, immutables.Map[K, V]]:
+    kept = ((key, _where(inner, keep)) for key, inner in maps.items())
+    return immutables.Map((key, inner) for key, inner in kept if inner)
+
+
+def shows_event(state: ClusterState, app: str, event: e.Event) -> bool:
+    """Return whether a token of the application sees the event. An empty `app` sees all events."""
+    if not app:
+        return True
+    owned = state.apps.get(app, App()).owned
+    match event:
+        case e.JobEvent() | e.DeploymentEvent() | e.TaskEvent() | e.ExecEvent():
+            return NameKind.JOB.of(event.job) in owned
+        case e.SecretEvent():
+            return NameKind.SECRET.of(event.name) in owned
+        case e.ConfigEvent():
+            return NameKind.CONFIG.of(event.name) in owned
+        case _:
+            return False

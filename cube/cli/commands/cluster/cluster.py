@@ -1,0 +1,158 @@
+"""`cube cluster`: its settings and keys, and what replaces the cluster as a whole."""
+
+from __future__ import annotations
+
+import difflib
+import json
+import os
+import secrets
+import sys
+from pathlib import Path
+
+import click
+
+from cube.cli.commands.cluster.join_token import join_token
+from cube.cli.commands.cluster.raft_snapshot import restore
+from cube.cli.commands.cluster.recover import recover
+from cube.cli.commands.cluster.rotate_ca import rotate_ca
+from cube.cli.context import Settings, command, group
+from cube.cli.exits import CONFLICT, FAILED, USAGE, CommandError
+from cube.cli.output import answer, note, raw, table
+from cube.model.units import whole_number
+
+SECRET_BYTES = 32  # of a new [cluster] secret_file, shown as hex
+
+
+@group("cluster")
+def cluster() -> None:
+    """Manage the cluster as a whole."""
+
+
+@command("rotate-keys")
+def rotate_keys(settings: Settings) -> None:
+    """Replace the key of gossip, without an interruption. `cube cluster rotate-ca` replaces all keys."""
+    changed = settings.client.rotate_keys()
+    answer(settings, changed)
+    note(
+        f"rolling out gossip key {changed.key}; the old key is removed once every live node has it"
+    )
+    note("cube cluster rotate-ca replaces the key that secrets are encrypted with, and the CA")
+
+
+@command("settings")
+@click.argument("changes", nargs=-1, metavar="[KEY=VALUE]...")
+def cluster_settings(settings: Settings, changes: tuple[str, ...]) -> None:
+    """Show or change the settings of the cluster.
+
+    policy, preemption=on|off, rebalance=on|off. Finished tasks that are kept: finished_per_slot=N,
+    finished_for=DURATION (0: no age limit), finished_beyond=DURATION (of slots that are no longer wanted).
+    network=on|off: tasks reach each other by name on all nodes; running tasks join when they are replaced.
+    network_range: chosen when it is first turned on. network_transport=wireguard|plain: plain is faster and
+    not encrypted, for hosts in a network of your own.
+
+    Certificates of sites: ingress_acme=on (Let's Encrypt), off, or the https:// address of another ACME
+    directory; ingress_email=ADDRESS, for warnings of the authority; ingress_acme_ca=FILE, the CA of a
+    private one (empty: those that the hosts trust). ingress_image: what serves sites.
+
+    level=auto: what is new in a release of Cube is used once every node has had it for 10 minutes; then
+    no node can go back to an older one. level=hold: not yet."""
+    given = dict(_setting(word) for word in changes)
+    if not given and settings.output == "json":
+        raw(settings.client.read_raw("/v1/cluster/settings"))
+        return
+    if given:
+        changed = settings.client.change_settings(given)
+        answer(settings, changed)
+        if settings.output == "json":
+            return
+        shown = changed.settings
+    else:
+        shown = settings.client.settings()
+    rows = [
+        ["policy", shown.policy],
+        ["preemption", "on" if shown.preemption else "off"],
+        ["rebalance", "on" if shown.rebalance else "off"],
+        ["finished_per_slot", str(shown.finished_per_slot)],
+        ["finished_for", shown.finished_for],
+        ["finished_beyond", shown.finished_beyond],
+        ["network", "on" if shown.network else "off"],
+        ["network_range", shown.network_range or "-"],
+        ["network_transport", shown.network_transport],
+        ["ingress_email", shown.ingress_email or "-"],
+        ["ingress_acme", shown.ingress_acme or "-"],
+        ["ingress_acme_ca", "set" if shown.ingress_acme_ca else "-"],
+        ["ingress_image", shown.ingress_image or "-"],
+        ["level", f"{shown.level} ({shown.feature_level})"],
+    ]
+    table(["SETTING", "VALUE"], rows)
+
+
+NUMBER_CHARS_MAX = 9  # of a setting; seconds where it is a duration
+_SWITCH = {"on": True, "true": True, "off": False, "false": False}
+
+
+_EXAMPLES = (
+    "policy=epvm", "preemption=on", "rebalance=off", "finished_per_slot=5", "finished_for=7d",
+    "finished_beyond=10m", "network=on", "network_range=10.212.0.0/14", "network_transport=plain",
+    "ingress_email=me@example.com",
+    "ingress_acme=on", "ingress_acme_ca=root-ca.pem", "ingress_image=caddy:2",
+    "level=auto",
+)  # fmt: skip
+_KEYS = tuple(example.partition("=")[0] for example in _EXAMPLES)
+
+
+def _setting(word: str) -> tuple[str, str | bool | int]:
+    key, equals, value = word.partition("=")
+    if key not in _KEYS or not equals:
+        near = difflib.get_close_matches(key, _KEYS, n=1)
+        what = f"expected {key}=VALUE" if key in _KEYS else f"unknown setting: {word}"
+        like = [example for example in _EXAMPLES if example.partition("=")[0] in near]
+        raise CommandError(USAGE, what, "", ", ".join(like or _EXAMPLES))
+    if key == "ingress_acme_ca" and value:
+        return key, _read_ca(value)
+    number = whole_number(value, NUMBER_CHARS_MAX)
+    if key == "finished_per_slot" and number is None:
+        raise CommandError(USAGE, f"{key} must be a number, not {value or 'nothing'}")
+    if key.startswith("finished_") and number is not None:
+        return key, number
+    if key not in ("preemption", "rebalance", "network"):
+        return key, value
+    if value not in _SWITCH:
+        raise CommandError(USAGE, f"{key} must be on or off, not {value or 'nothing'}")
+    return key, _SWITCH[value]
+
+
+def _read_ca(path: str) -> str:
+    try:
+        return Path(path).read_text()
+    except (OSError, UnicodeDecodeError) as error:
+        why = error.strerror if isinstance(error, OSError) else "not a text file"
+        raise CommandError(USAGE, f"cannot read {path}: {why}", "", "a file in PEM") from None
+
+
+@command("new-secret")
+@click.argument("file", required=False, metavar="[FILE]")
+def new_secret(settings: Settings, file: str | None) -> None:
+    """Make a secret for [cluster] secret_file: the same file on every host of bootstrap_expect."""
+    text = secrets.token_hex(SECRET_BYTES) + "\n"
+    if file is None or file == "-":
+        sys.stdout.write(
+            json.dumps({"secret": text.strip()}) + "\n" if settings.output == "json" else text
+        )
+        return
+    try:
+        fd = os.open(file, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600)
+    except FileExistsError:
+        raise CommandError(
+            CONFLICT, f"{file} exists", "another host may already have it", "another file name"
+        ) from None
+    except OSError as error:
+        code = USAGE if isinstance(error, FileNotFoundError | NotADirectoryError) else FAILED
+        raise CommandError(code, f"cannot write {file}: {error.strerror}") from None
+    with open(fd, "w", encoding="ascii") as written:
+        written.write(text)
+    note(f"created {file} (0600); copy it to every host and name it in [cluster] secret_file")
+
+
+for item in (cluster_settings, join_token, rotate_keys, rotate_ca, new_secret, recover, restore):
+    cluster.add_command(item)

@@ -1,0 +1,375 @@
+"""`cube raft snapshot`: the cluster's state as a file, and back."""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import secrets
+from collections.abc import Callable, Iterator
+from pathlib import Path
+from typing import TYPE_CHECKING, Any, BinaryIO
+
+import click
+import msgspec
+
+from cube.cli.confirm import confirm, yes_option
+from cube.cli.context import Settings, command, group
+from cube.cli.exits import CONFLICT, FAILED, NOT_FOUND, USAGE, CommandError, clean
+from cube.cli.install.systemd import start_command
+from cube.cli.output import note, out, raw
+from cube.model.encoding.saved_state import (
+    PREFIX_BYTES,
+    DigestOf,
+    SavedHeader,
+    check,
+    check_signature,
+    decode_head,
+    head_bytes,
+)
+from cube.model.errors import BadConfig, BadPacket, Unavailable
+from cube.model.parsing.addresses import is_loopback, split_address
+from cube.model.units import format_size, listed, plural
+
+if TYPE_CHECKING:
+    from cube.agent.offline.restore import Saved
+    from cube.model.security.trust import NodeKeys
+
+VOLUMES_SHOWN_MAX = 5
+
+
+@group("snapshot")
+def snapshot() -> None:
+    """Save, inspect or restore the cluster's state as a file."""
+
+
+@command("save")
+@click.argument("file", metavar="FILE")
+@click.option("-y", "--yes", "--force", "yes", is_flag=True, help="Overwrite FILE without asking.")
+def save(settings: Settings, file: str, yes: bool) -> None:
+    """Save a snapshot of the cluster's state to FILE, through any node.
+
+    Secrets in FILE are encrypted with the cluster key, which is not in FILE but in keys.json of every
+    node's data directory: keep a copy of one keys.json in another place.
+    """
+    path = Path(file)
+    if path.is_dir():
+        raise CommandError(USAGE, f"{file} is a directory; name a file in it")
+    if os.path.lexists(path):
+        confirm(f"overwrite {file}", yes=yes, hint=f"cube raft snapshot save {file} --yes")
+    partial = path.with_name(f".{path.name}.{secrets.token_hex(8)}.partial")
+    try:
+        with _new_file(partial) as target:
+            header = _receive(settings.client.save_state(), target.write)
+            target.flush()
+            os.fsync(target.fileno())
+        os.rename(partial, path)
+        _sync_directory(path.parent)
+    except OSError as error:
+        raise CommandError(FAILED, f"cannot write {file}: {error.strerror or error}") from None
+    except BadPacket as error:
+        raise CommandError(
+            FAILED,
+            f"the received state is incomplete: {error}",
+            hint=f"cube raft snapshot save {file}",
+        ) from None
+    finally:
+        with contextlib.suppress(OSError):
+            partial.unlink(missing_ok=True)
+    _print(settings, header)
+    note(
+        "keep with it, but elsewhere: keys.json of any node's data directory (it opens the secrets)"
+    )
+    note(f"next: cube raft snapshot inspect {file}")
+
+
+def _new_file(path: Path) -> BinaryIO:
+    """For its owner only: it has the environment of every task."""
+    return open(os.open(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC, 0o600), "wb")
+
+
+def _receive(pieces: Iterator[bytes], write: Callable[[bytes], object]) -> SavedHeader:
+    """All of it was given to `write`, and is what its header says. Raises BadPacket."""
+    head = b""
+    header: SavedHeader | None = None
+    found = DigestOf()
+    for piece in pieces:
+        write(piece)
+        if header is not None:
+            found.add(piece)
+            continue
+        head += piece
+        if len(head) < PREFIX_BYTES or len(head) < head_bytes(head):
+            continue
+        header = decode_head(head)
+        found.add(head[head_bytes(head) :])
+    if header is None:
+        header = decode_head(head)
+    check(header, found)
+    return header
+
+
+def _sync_directory(path: Path) -> None:
+    fd = os.open(path, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
+    try:
+        os.fsync(fd)
+    finally:
+        os.close(fd)
+
+
+@command("inspect")
+@click.argument("file", metavar="FILE")
+@click.option("--keys", metavar="KEYS", help="keys.json of a node, to check the signature with.")
+def inspect(settings: Settings, file: str, keys: str | None) -> None:
+    """Show what a snapshot contains, and check that it is complete. Works without an agent."""
+    from cube.cluster.adapters.backup_files import open_regular, read_head, read_state
+
+    if Path(file).is_dir():
+        raise CommandError(USAGE, f"{file} is a directory; name a file in it")
+    node_keys = _keys_in(Path(keys)) if keys else None
+    try:
+        with open_regular(file) as saved:
+            header = read_head(saved)
+            if node_keys is not None:
+                check_signature(header, *node_keys.cluster_keys)
+            for _ in read_state(saved, header):
+                pass
+    except FileNotFoundError:
+        raise CommandError(NOT_FOUND, f"there is no file {file}") from None
+    except OSError as error:
+        raise CommandError(USAGE, f"cannot read {file}: {error.strerror}") from None
+    except BadPacket as error:
+        raise CommandError(FAILED, f"{file}: {error}") from None
+    _print(settings, header)
+    if node_keys is not None:
+        note("its signature is valid")
+    elif header.mac:
+        note(f"its signature was not checked: cube raft snapshot inspect {file} --keys KEYS.JSON")
+    else:
+        note("it is not signed, so it may have been changed")
+
+
+def _print(settings: Settings, header: SavedHeader) -> None:
+    if settings.output == "json":
+        raw(msgspec.json.encode(header))
+        return
+    at = _time(header.saved_at_ms)
+    out(f"cluster    {clean(header.cluster_name)}  {clean(header.cluster_id)}")
+    out(f"state      at index {header.index}, term {header.term}, saved {at}")
+    out(
+        f"           {plural(header.jobs, 'job')}, {plural(header.nodes, 'node')}, "
+        f"{plural(header.tasks, 'task')}, {format_size(header.size)}"
+    )
+    out(f"digest     {clean(header.digest)}")
+
+
+def _time(at_ms: int) -> str:
+    import datetime
+
+    at = datetime.datetime.fromtimestamp(at_ms / 1000, datetime.UTC)
+    return f"{at:%Y-%m-%d %H:%M:%S} UTC"
+
+
+@command("restore")
+@click.argument("file", metavar="FILE|BACKUPS")
+@click.option(
+    "--data-dir",
+    metavar="DIR",
+    required=True,
+    help="An empty directory; its agent must be stopped.",
+)
+@click.option(
+    "--keys", metavar="KEYS", help="keys.json of a node of the cluster (default: the one in DIR)."
+)
+@click.option("--force", is_flag=True, help="Move the contents of DIR aside.")
+@yes_option
+@click.option("--insecure", is_flag=True, help="As for the agent that will start in DIR.")
+@click.option("--config", metavar="FILE", help="As for the agent that will start in DIR.")
+@click.option("--bind", metavar="A", help="As for the agent that will start in DIR.")
+@click.option("--advertise", metavar="A", help="As for the agent that will start in DIR.")
+@click.option("--raft", type=int, metavar="P", help="As for the agent that will start in DIR.")
+def restore(
+    settings: Settings, file: str, data_dir: str, keys: str | None, force: bool, yes: bool,
+    config: str | None, insecure: bool, **places: Any,
+) -> None:  # fmt: skip
+    """Restore a snapshot as a cluster of one node. Works offline.
+
+    BACKUPS is a directory, such as that of [backup]; the newest backup in it that is signed with
+    the cluster key is restored. Backups of Cube 0.2.0 are not signed: name the file, and confirm.
+
+    --data-dir becomes the data directory of a new node, the only voter of the same cluster: same id, CA
+    and jobs. Its earlier nodes are removed; they join again, with empty data directories. The secrets
+    of the state are encrypted with the cluster key, which FILE does not have: it is in keys.json of
+    every node, so a copy of one is needed.
+    """
+    from cube.model.volume_claims import all_volumes
+
+    raft_address, names = _places(config, {**places, "data_dir": data_dir, "insecure": insecure})
+    given = "".join(f" --{name} {value}" for name, value in places.items() if value is not None)
+    given = (" --insecure" if insecure else "") + given
+    given += f" --config {config}" if config else ""
+    again = f"cube cluster restore {file} --data-dir {data_dir}{given}"
+    again += f" --keys {keys}" if keys else ""
+    node_keys = _read_keys(keys, data_dir, again)
+    saved = _read(file, node_keys, yes=yes)
+    aside = _restore(
+        saved,
+        data_dir,
+        raft_address,
+        names,
+        node_keys,
+        again,
+        is_insecure=insecure,
+        is_forced=force,
+    )
+    _print(settings, saved.header)
+    if aside is not None:
+        note(f"what was in {data_dir}: {aside}")
+    note(
+        f"restored: {data_dir} belongs to a new node at Raft address {raft_address}, the only voter"
+    )
+    note(
+        f"API tokens and join tokens that were removed since {_time(saved.header.saved_at_ms)} are "
+        "valid again;\ncheck cube token ls and cube cluster join-token ls"
+    )
+    note(
+        "Never start nodes of the old cluster again with their old data: they would be a second"
+        " cluster\nwith the same jobs. Delete their data directories first."
+    )
+    if volumes := all_volumes(saved.state):
+        shown = listed(sorted({one.name for one in volumes}), VOLUMES_SHOWN_MAX)
+        note(f"a snapshot has no volumes, so the tasks that use {shown} wait")
+        note("once a node has the data: cube volume recover VOLUME --node NODE")
+    if not insecure:
+        _warn_of_loopback(raft_address, data_dir)
+    note(f"next: {start_command(data_dir, given)}")
+
+
+def _warn_of_loopback(raft_address: str, data_dir: str) -> None:
+    if not is_loopback(split_address(raft_address)[0]):
+        return
+    from cube.agent.addresses import SystemHost
+
+    note(
+        f"warning: other hosts cannot reach {raft_address}, so none can join. For several hosts:\n"
+        f"  cube agent --data-dir {data_dir} --advertise {SystemHost().address() or 'ADDRESS'}"
+    )
+
+
+def _read_keys(keys: str | None, data_dir: str, again: str) -> NodeKeys:
+    from cube.agent.offline.restore import NoKeys, own_keys
+
+    try:
+        return _keys_in(Path(keys) if keys else own_keys(Path(data_dir)))
+    except NoKeys:
+        raise CommandError(
+            USAGE,
+            "the keys of the cluster are needed to restore its state",
+            "it is signed, and its secrets are encrypted, with a key that is in keys.json of every "
+            "node's data directory",
+            f"{again} --keys KEYS.JSON",
+        ) from None
+    except OSError as error:
+        raise CommandError(FAILED, f"cannot read {data_dir}: {error.strerror}") from None
+
+
+def _keys_in(path: Path) -> NodeKeys:
+    from cube.agent.offline.restore import read_keys
+
+    try:
+        return read_keys(path)
+    except FileNotFoundError:
+        raise CommandError(NOT_FOUND, f"there is no file {path}") from None
+    except OSError as error:
+        raise CommandError(USAGE, f"cannot read {path}: {error.strerror}") from None
+    except BadPacket as error:
+        raise CommandError(FAILED, str(error)) from None
+
+
+def _read(file: str, keys: NodeKeys, *, yes: bool) -> Saved:
+    from cube.agent.offline.restore import ManyClusters, newest_saved, read_saved
+
+    def confirm_unsigned() -> None:
+        risk = (
+            f"{file} is not signed: Cube 0.2.0 wrote it, or it was changed",
+            "anyone who could write to it may have added jobs or an operator's token",
+        )
+        confirm(f"restore {file} without a signature", risk, yes=yes)
+        if yes:
+            note("warning: " + "; ".join(risk))
+
+    try:
+        if not Path(file).is_dir():
+            return read_saved(Path(file), keys, confirm_unsigned)
+        saved = newest_saved(
+            Path(file), keys, lambda name, why: note(clean(f"skipped {name!a}: {why}"))
+        )
+        if saved is None:
+            raise CommandError(
+                NOT_FOUND,
+                f"there is no whole backup in {file} that is signed with these keys",
+                hint="use the keys.json of that time, or name a backup of Cube 0.2.0 as a file",
+            )
+        return saved
+    except ManyClusters:
+        raise CommandError(
+            USAGE,
+            f"{file} has backups of several clusters",
+            hint="name a file: cube raft snapshot inspect FILE shows its cluster",
+        ) from None
+    except FileNotFoundError:
+        raise CommandError(NOT_FOUND, f"there is no file {file}") from None
+    except OSError as error:
+        raise CommandError(USAGE, f"cannot read {file}: {error.strerror}") from None
+    except BadPacket as error:
+        raise CommandError(FAILED, f"{file}: {error}") from None
+
+
+def _places(config_file: str | None, flags: dict[str, Any]) -> tuple[str, tuple[str, ...]]:
+    """The Raft address that the agent will have, and the names it will be found at."""
+    from cube.agent.addresses import SystemHost, find_place
+    from cube.agent.trust import host_names
+    from cube.config import load
+    from cube.model.parsing.addresses import join_address
+
+    try:
+        config = find_place(load(config_file, os.environ, flags), "", SystemHost())
+    except BadConfig as bad:
+        raise CommandError(
+            USAGE, "invalid agent configuration",
+            "\n".join(str(error) for error in bad.errors),
+        ) from None  # fmt: skip
+    bind = config.bind
+    return join_address(bind.advertise or bind.address, bind.raft), host_names(config)
+
+
+def _restore(
+    saved: Saved, data_dir: str, raft_address: str, names: tuple[str, ...], keys: NodeKeys,
+    again: str, *, is_insecure: bool, is_forced: bool,
+) -> Path | None:  # fmt: skip
+    from cube.agent.offline.restore import NotEmpty, restore
+
+    try:
+        return restore(
+            saved, Path(data_dir), raft_address, names, keys,
+            is_insecure=is_insecure, is_forced=is_forced,
+        )  # fmt: skip
+    except NotEmpty:
+        raise CommandError(
+            CONFLICT, f"{data_dir} is not empty",
+            hint=f"{again} --force    (moves aside what is there)",
+        ) from None  # fmt: skip
+    except Unavailable as error:
+        raise CommandError(CONFLICT, str(error)) from None
+    except BadPacket as error:
+        raise CommandError(FAILED, str(error)) from None
+    except FileNotFoundError as error:
+        raise CommandError(NOT_FOUND, f"there is no file {error.filename}") from None
+    except OSError as error:
+        raise CommandError(
+            FAILED, f"cannot write in {data_dir}: {error.strerror or error}",
+            "no agent starts in it as it is now", f"{again}    (the same command)",
+        ) from None  # fmt: skip
+
+
+for item in (save, inspect, restore):
+    snapshot.add_command(item)

@@ -1,0 +1,181 @@
+"""`cube cluster recover`: a cluster that has lost its quorum permanently continues from one survivor."""
+
+from __future__ import annotations
+
+import contextlib
+from collections.abc import Iterator
+from pathlib import Path
+from typing import TYPE_CHECKING
+
+import click
+import msgspec
+
+from cube.cli.confirm import confirm, yes_option
+from cube.cli.context import Settings, command
+from cube.cli.exits import CONFLICT, FAILED, NOT_FOUND, USAGE, CommandError, clean
+from cube.cli.install.systemd import start_command
+from cube.cli.output import note, out, raw
+from cube.model.errors import BadConfig, BadPacket, Unavailable
+from cube.model.units import plural
+
+if TYPE_CHECKING:
+    from cube.agent.offline.recovery import Findings, Recovery
+
+UNPROVED_SHOWN = 10  # entries; their number is always told
+
+
+@command("recover")
+@click.option(
+    "--data-dir",
+    metavar="DIR",
+    required=True,
+    help="Data directory of the survivor; its agent must be stopped.",
+)
+@click.option(
+    "--advertise",
+    metavar="A",
+    help="New address of the survivor, if it has moved.",
+)
+@yes_option
+def recover(settings: Settings, data_dir: str, advertise: str | None, yes: bool) -> None:
+    """Recover the cluster from one survivor after a majority of the voters is permanently lost.
+
+    Works offline: stop the agent of the survivor first. Shows what its log holds and which entries cannot
+    be proved, asks, and makes it the only voter of the cluster. All other nodes are left behind:
+    they join again, with empty data directories.
+
+    Do not use it if nodes only have new addresses: start each agent with --join and the address of another
+    one.
+    """
+    _check_address(advertise)
+    found = _open(Path(data_dir))
+    next_start = start_command(data_dir, f" --advertise {advertise}" if advertise else "")
+    try:
+        findings = found.findings()
+        if findings.is_finished and advertise:
+            with _writing(data_dir):
+                found.move(advertise)
+            note(f"moved {findings.node} to {advertise}. next: {next_start}")
+            return
+        if findings.is_finished:
+            raise CommandError(
+                CONFLICT, f"{findings.node} is already the only voter of its cluster",
+                hint=start_command(data_dir),
+            )  # fmt: skip
+        _show(findings)
+        confirm(
+            f"make {findings.node or findings.raft_address} the only voter of a recovered cluster",
+            yes=yes,
+            hint=f"cube cluster recover --data-dir {findings.data_dir} --yes",
+        )
+        with _writing(data_dir):
+            copy = found.carry_out()
+            if advertise:
+                found.move(advertise)
+    finally:
+        found.close()
+    if settings.output == "json":
+        raw(msgspec.json.encode({**msgspec.to_builtins(findings), "copy": str(copy)}))
+    note(f"recovered: {findings.node or findings.raft_address} is the only voter now")
+    if not findings.is_begun:
+        note(f"the log as it was: {copy}")
+    note(
+        f"next: {next_start}    (with its other options, if it is not a service)\n"
+        "then, on each other host: delete its data directory, and cube agent --join this node"
+    )
+
+
+def _check_address(advertise: str | None) -> None:
+    if advertise is None:
+        return
+    from cube.config import build
+
+    try:
+        build({}, {}, {"advertise": advertise})
+    except BadConfig as bad:
+        what = "; ".join(error.problem for error in bad.errors)
+        raise CommandError(USAGE, f"--advertise {advertise}: {what}") from None
+
+
+@contextlib.contextmanager
+def _writing(data_dir: str) -> Iterator[None]:
+    try:
+        yield
+    except OSError as error:
+        raise CommandError(
+            FAILED, f"cannot write in {data_dir}: {error.strerror or error}",
+            "the log may be as it was, or be recovered at the next start of the agent",
+            "make room, or mend the disk, and run this command again",
+        ) from None  # fmt: skip
+    except (BadPacket, Unavailable) as error:
+        raise CommandError(FAILED, str(error)) from None
+
+
+def _open(data_dir: Path) -> Recovery:
+    from cube.agent.offline.recovery import NoDataDirectory, Recovery
+
+    try:
+        return Recovery(data_dir)
+    except NoDataDirectory:
+        raise CommandError(
+            NOT_FOUND, f"{data_dir} is not the data directory of a cluster's node",
+            hint="the directory that `cube agent` was given with --data-dir",
+        ) from None  # fmt: skip
+    except Unavailable as error:
+        raise CommandError(
+            CONFLICT, str(error), hint="end that agent first; its tasks go on"
+        ) from None
+    except BadPacket as error:
+        raise CommandError(FAILED, str(error)) from None
+    except OSError as error:
+        raise CommandError(FAILED, f"cannot read {data_dir}: {error.strerror or error}") from None
+
+
+def _show(findings: Findings) -> None:
+    here = findings.node or findings.raft_address
+    others = [name for name in findings.nodes if name != findings.node]
+    left_voters = [name for name in findings.voters if name not in (here, findings.raft_address)]
+    out(f"cluster    {findings.cluster_name}  {findings.cluster_id}")
+    out(
+        f"survivor   {here}  {findings.raft_address}"
+        + ("" if findings.was_voter else "  (no vote)")
+    )
+    out(f"voters     {', '.join(findings.voters)}")
+    out(
+        f"kept       the log up to entry {findings.last_index} of term {findings.last_term}"
+        f" (snapshot at {findings.snapshot_index}):"
+    )
+    out(
+        f"           {plural(len(findings.jobs), 'job')}: {', '.join(findings.jobs) or '–'}\n"
+        f"           {plural(findings.tasks_here, 'task')} on {here}, untouched;"
+        f" {findings.tasks_elsewhere} on other nodes, which are rescheduled"
+    )
+    out(
+        f"proved     up to entry {findings.commit_index}, as last noted on this disk"
+        " (up to a second before its end)"
+    )
+    out(
+        f"unproved   {_entries(len(findings.unproved))} behind that: kept, and committed from now on"
+    )
+    for entry in findings.unproved[:UNPROVED_SHOWN]:
+        out(f"           {entry.index} (term {entry.term})  {clean(entry.what)}")
+    if len(findings.unproved) > UNPROVED_SHOWN:
+        out(f"           … and {len(findings.unproved) - UNPROVED_SHOWN} more")
+    if findings.torn_bytes:
+        out(f"torn       {findings.torn_bytes} bytes that were being written, and told to nobody")
+    out(
+        "lost       what the others had committed and had not yet sent here: nobody can tell from here"
+    )
+    out(f"removed    {', '.join(others) or '–'}")
+    if left_voters and not findings.is_begun:
+        out(
+            f"\nNever start {', '.join(left_voters)} again with the old data: together they are a"
+            " majority of\nthe old voters, and would go on as a second cluster with the same jobs."
+            " Delete their data\ndirectories first. One of them alone does nothing: it is told that"
+            " it was removed.\nIf another survivor has a later entry than this one, recover that one"
+            " instead, and no two."
+        )
+
+
+def _entries(count: int) -> str:
+    return "no entries" if count == 0 else "1 entry" if count == 1 else f"{count} entries"

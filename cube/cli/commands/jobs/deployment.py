@@ -1,0 +1,236 @@
+"""`cube deployment`, `cube rollback`, `cube restart`."""
+
+from __future__ import annotations
+
+import time
+
+import click
+
+from cube.cli.commands.jobs.run import follow
+from cube.cli.commands.tasks.task import restart_task
+from cube.cli.confirm import confirm, yes_option
+from cube.cli.context import Settings, command, group
+from cube.cli.exits import FAILED, TIMED_OUT, CommandError, clean
+from cube.cli.job_state import version_number
+from cube.cli.names import job_or_task
+from cube.cli.output import Style, age, answer, listing, note, out, raw, table
+from cube.cli.waiting.failures import last_output, logs_command, why_failed
+from cube.cli.waiting.rollout import POLL_S
+from cube.cli.waiting.watching import keep_watching
+from cube.client.client import Client
+from cube.model.storage.stored_values import FROM_FILES
+from cube.model.views.jobs import DeploymentView
+
+OVER = ("successful", "failed", "rolled_back")
+
+
+@command("restart", waits=True)
+@click.argument("name", metavar="JOB|TASK")
+@click.option("--detach", is_flag=True, help="Return immediately.")
+def restart(settings: Settings, name: str, detach: bool) -> None:
+    """Replace every task of a job by a new one with the same spec, as its update policy says. A batch
+    job runs again. A single TASK is restarted in place."""
+    client = settings.client
+    instead = "cube restart {job}    all its tasks, one after the other"
+    job_name, task_id = job_or_task(client, name, instead)
+    if task_id is not None:
+        restarted = restart_task(settings, task_id)
+        settings.report.change(restarted)
+        settings.report.done(f"restarting {restarted.name}", "detached")
+        return
+    began = time.monotonic()
+    follow(settings, client, client.restart_job(job_name), "restarts", began=began, detach=detach)
+
+
+@command("rollback", waits=True)
+@click.argument("job_name", metavar="JOB")
+@click.argument("version", required=False, metavar="[VERSION]")
+@click.option("--detach", is_flag=True, help="Return immediately.")
+@yes_option
+def rollback(
+    settings: Settings, job_name: str, version: str | None, detach: bool, yes: bool
+) -> None:
+    """Go back to an older version of a job: the last that was healthy, or VERSION. It becomes a new
+    version."""
+    number = None if version is None else version_number(version, job_name)
+    client = settings.client
+    if not yes and (undone := _undone_rotations(client, job_name, number)):
+        confirm(f"roll back job {job_name}{settings.at_cluster}", undone, yes=yes)
+    began = time.monotonic()
+    changed = client.roll_back(job_name, number)
+    verb = "is a copy of " + ("an older version" if number is None else f"v{number}")
+    follow(settings, client, changed, verb, began=began, detach=detach)
+
+
+def _undone_rotations(client: Client, job: str, number: int | None) -> list[str]:
+    """Return a sentence for each manually set secret that a rollback would replace by an older value."""
+    *older, newest = sorted(client.versions(job), key=lambda one: one.version)
+    if number is None:  # the same choice as in cube.statemachine.handlers.jobs.roll_back
+        candidates = [one for one in older if one.stable] or older
+    else:
+        candidates = [one for one in older if one.version == number]
+    if not candidates:
+        return []  # the API explains
+    target, found = candidates[-1], []
+    for secret in client.stored("secret"):
+        key = f"secret/{secret.name}"
+        is_undone = 0 < target.uses.get(key, 0) < newest.uses.get(key, 0)
+        if is_undone and secret.origin != FROM_FILES:
+            found.append(
+                f"secret {secret.name} was changed manually since v{target.version}, and the tasks would "
+                "get its old value back"
+            )
+    return found
+
+
+@group("deployment")
+def deployment() -> None:
+    """Manage deployments: how versions of jobs are rolled out. ID is JOB.vN, or JOB for its newest."""
+
+
+@command("ls")
+@click.argument("job", required=False, metavar="[JOB]")
+def deployment_ls(settings: Settings, job: str | None) -> None:
+    """List deployments, the newest of each job last."""
+    client = settings.client
+
+    def read() -> list[DeploymentView]:
+        if job:
+            client.job(job)  # says so when there is none
+        return client.deployments(job or "")
+
+    found = listing(settings, client, "/v1/deployments", read, "id", job=job or "")
+    if found:
+        print_deployments(settings, found)
+    elif found is not None:
+        note("no deployments yet: services and system jobs have one for each version")
+
+
+def print_deployments(settings: Settings, found: list[DeploymentView]) -> None:
+    """A line per deployment."""
+    style = Style(settings)
+    rows = [
+        [
+            one.id,
+            f"v{one.from_version}" if one.from_version else "–",
+            style.state(one.status),
+            _progress(one),
+            age(one.created_at),
+            clean(_said(one)),
+        ]
+        for one in found
+    ]
+    table(["DEPLOYMENT", "FROM", "STATUS", "TASKS", "AGE", "MESSAGE"], rows, below="MESSAGE")
+
+
+def _progress(one: DeploymentView) -> str:
+    groups = one.groups.values()
+    return f"{sum(g.healthy for g in groups)}/{sum(g.desired for g in groups)}"
+
+
+def _said(one: DeploymentView) -> str:
+    if one.awaits_promotion:
+        return "canaries are healthy, waiting for cube deployment promote"
+    return one.message
+
+
+@command("show")
+@click.argument("name", metavar="ID|JOB")
+def deployment_show(settings: Settings, name: str) -> None:
+    """Show one deployment, group by group, and what its failed task printed last."""
+    client = settings.client
+    found = client.deployment(name)
+    if settings.output == "json":
+        raw(client.read_raw(f"/v1/deployments/{found.id}"))
+        return
+    _print_one(settings, found)
+    if found.status in ("failed", "rolled_back"):
+        output = last_output(client, client.tasks(found.job), found.version)
+        if output:
+            out(f"\n{output}")
+        note(f"next: {logs_command(found.job, found.version)}   cube why {found.job}")
+    else:
+        _next(found)
+
+
+def _print_one(settings: Settings, found: DeploymentView) -> None:
+    print_deployments(settings, [found])
+    out()
+    rows = [
+        [
+            name,
+            str(one.desired),
+            str(one.placed),
+            str(one.healthy),
+            str(one.unhealthy),
+            "–" if not one.canaries else f"{one.canaries}{'' if one.promoted else ' waiting'}",
+        ]
+        for name, one in sorted(found.groups.items())
+    ]
+    table(["GROUP", "DESIRED", "PLACED", "RUNNING", "UNHEALTHY", "CANARIES"], rows)
+
+
+def _next(found: DeploymentView) -> None:
+    if found.awaits_promotion:
+        note(f"next: cube deployment promote {found.id}   cube deployment fail {found.id}")
+    elif found.status == "paused":
+        note(f"next: cube deployment resume {found.id}   cube deployment fail {found.id}")
+    elif found.status == "running":
+        note(f"next: cube deployment watch {found.id}   cube deployment pause {found.id}")
+    else:
+        note(f"next: cube status {found.job}")
+
+
+@command("watch")
+@click.argument("name", metavar="ID|JOB")
+def deployment_watch(settings: Settings, name: str) -> None:
+    """Follow a deployment to its end. Exit: 0 successful, 1 failed or rolled back."""
+    client = settings.client
+    found = client.deployment(name)
+    keep_watching(settings, client)
+    said = ""
+    began = time.monotonic()
+    while True:
+        line = f"{found.id} {found.status.replace('_', ' ')}, {_progress(found)} tasks"
+        if _said(found):
+            line += f": {clean(_said(found))}"
+        if line != said:
+            note(line)
+            said = line
+        if found.status in OVER:
+            break
+        if settings.timeout_s is not None and time.monotonic() - began > settings.timeout_s:
+            raise CommandError(TIMED_OUT, f"timed out: {found.id} is still {found.status}")
+        time.sleep(POLL_S)
+        found = client.deployment(found.id)
+    if settings.output == "json":
+        raw(client.read_raw(f"/v1/deployments/{found.id}"))
+    if found.status != "successful":
+        why = why_failed(client, found, client.tasks(found.job))
+        hint = f"{logs_command(found.job, found.version)}\ncube why {found.job}"
+        raise CommandError(FAILED, f"{found.id} {found.status.replace('_', ' ')}", why, hint)
+
+
+def _steering(action: str, sentence: str, done: str) -> click.Command:
+    @command(action)
+    @click.argument("name", metavar="ID|JOB")
+    def steer(settings: Settings, name: str) -> None:
+        found = settings.client.steer(name, action)
+        answer(settings, found)
+        note(f"{done} {found.id}")
+        _next(found)
+
+    steer.help = sentence
+    return steer
+
+
+for item in (
+    deployment_ls,
+    deployment_show,
+    deployment_watch,
+    _steering("promote", "Accept the canaries and continue.", "promoted"),
+    _steering("pause", "Pause a deployment until it is resumed.", "paused"),
+    _steering("resume", "Resume a paused deployment.", "resumed"),
+    _steering("fail", "Abandon this version and return to the previous one.", "abandoned"),
+):
+    deployment.add_command(item)

@@ -1,0 +1,296 @@
+"""`cube job`, and what users do to whole jobs: `cube scale`, `stop`, `start` and `rm`."""
+
+from __future__ import annotations
+
+import json
+import re
+import time
+from collections.abc import Mapping, Sequence
+
+import click
+
+from cube.cli.commands.jobs.job_init import job_init
+from cube.cli.commands.jobs.job_runs import job_runs, job_trigger
+from cube.cli.commands.jobs.run import follow
+from cube.cli.confirm import confirm, yes_option
+from cube.cli.context import Settings, command, group
+from cube.cli.exits import TIMED_OUT, USAGE, CommandError
+from cube.cli.files.job_files import job_files, named, read_spec
+from cube.cli.job_state import stop_s
+from cube.cli.names import find_group, job_or_task, names_group
+from cube.cli.output import Style, actor_name, age, answer, listing, note, out, raw, table, until
+from cube.cli.waiting.rollout import tasks_gone, wait_until
+from cube.cli.waiting.watching import keep_watching
+from cube.client.client import Client
+from cube.model.units import listed, plural, whole_number
+from cube.model.views.jobs import JobVersionView, JobView
+from cube.model.views.nodes import DriverView
+from cube.model.views.volumes import VolumeView
+
+QUIET_S = 2.0  # a wait that is longer is told
+VOLUMES_SHOWN_MAX = 3
+STOP_WAIT_S = 60.0  # beside the stop_timeout: for the engine, and a node that does not respond
+
+
+@command("scale", waits=True)
+@click.argument("targets", nargs=-1, required=True, metavar="JOB/GROUP=N...")
+@click.option("--detach", is_flag=True, help="Return immediately.")
+def scale(settings: Settings, targets: tuple[str, ...], detach: bool) -> None:
+    """Change how many tasks a group has."""
+    client = settings.client
+    wanted = [_target(client, name, number) for name, number in read_targets(targets)]
+    for job_name, group_name, count in wanted:
+        began = time.monotonic()
+        changed = client.scale(job_name, group_name, count)
+        verb = f"scaled, {group_name} to {count}"
+        follow(settings, client, changed, verb, began=began, detach=detach)
+
+
+def read_targets(words: Sequence[str]) -> list[tuple[str, int]]:
+    """Of `shop/web=5`, and of `shop/web 5` and `shop/web = 5`, as others write it. Raises CommandError."""
+    found = []
+    rest = re.sub(r"\s*=\s*", "=", " ".join(words)).split()
+    while rest:
+        name, equals, number = rest.pop(0).partition("=")
+        if not equals and rest and rest[0].isdecimal():
+            number = rest.pop(0)
+        count = whole_number(number)  # the agent says what is too many
+        if not name or count is None:
+            given = f"{name}{equals}{number}"
+            raise CommandError(
+                USAGE, f"expected JOB=N or JOB/GROUP=N, got {given!r}",
+                hint=f"cube scale {'shop/web' if not name or name.isdecimal() else name}=5",
+            )  # fmt: skip
+        found.append((name, count))
+    return found
+
+
+def _target(client: Client, name: str, count: int) -> tuple[str, str, int]:
+    if names_group(name):
+        found, group = find_group(client, name)
+        return found.name, group, count
+    groups = sorted(client.job(name).groups)
+    if len(groups) != 1:
+        raise CommandError(
+            USAGE, f"{name} has {len(groups)} groups; choose one",
+            hint="\n".join(f"cube scale {name}/{g}={count}" for g in groups),
+        )  # fmt: skip
+    return name, groups[0], count
+
+
+@command("stop")
+@click.argument("name", metavar="JOB|TASK")
+@click.option("--detach", is_flag=True, help="Return immediately.")
+def stop(settings: Settings, name: str, detach: bool) -> None:
+    """Stop a job, which keeps its spec, or one task, which a service replaces."""
+    client = settings.client
+    instead = "cube scale {job}/{group}=0    stop this group\ncube stop {job}"
+    job, task_id = job_or_task(client, name, instead)
+    if task_id is not None:
+        stopped = client.stop_task(task_id)
+        answer(settings, stopped)
+        note(f"{stopped.name} is stopping. next: cube ps {job}")
+        return
+    changed = client.stop_job(job)
+    answer(settings, changed)
+    note(f"{job} is stopping" if changed.changed else f"{job} is already stopped")
+    if not detach:
+        _await_end(settings, client.job(job))
+    note(f"next: cube start {job}   cube rm {job}")
+
+
+def _await_end(settings: Settings, job: JobView, desired: str = "") -> None:
+    """`desired`: see tasks_gone."""
+
+    def are_gone() -> bool:
+        return tasks_gone(settings.client, job.name, desired)
+
+    keep_watching(settings, settings.client)
+    timeout_s = settings.timeout_s or STOP_WAIT_S + stop_s(job)
+    is_quick = wait_until(are_gone, min(QUIET_S, timeout_s))
+    if not is_quick:
+        note("waiting for tasks to stop; any that ignore the stop signal are killed after")
+        note("stop_timeout (default 10s). Ctrl-C stops waiting")
+    if not is_quick and not wait_until(are_gone, timeout_s):
+        raise CommandError(
+            TIMED_OUT, f"timed out: some tasks of {job.name} have not stopped",
+            hint=f"cube ps {job.name}",
+        )  # fmt: skip
+    note(f"all tasks of {job.name} have stopped")
+
+
+@command("start", waits=True)
+@click.argument("job_name", metavar="JOB")
+@click.option("--detach", is_flag=True, help="Return immediately.")
+def start(settings: Settings, job_name: str, detach: bool) -> None:
+    """Start a stopped job again."""
+    client = settings.client
+    began = time.monotonic()
+    changed = client.start_job(job_name)
+    follow(settings, client, changed, "started", began=began, detach=detach, is_new=False)
+
+
+@command("rm")
+@click.argument("job_name", metavar="JOB")
+@yes_option
+@click.option("--detach", is_flag=True, help="Return immediately.")
+def rm(settings: Settings, job_name: str, yes: bool, detach: bool) -> None:
+    """Remove a job with its versions and history, and wait until its tasks have stopped."""
+    client = settings.client
+    found = client.job(job_name)
+    running = plural(sum(group.running for group in found.groups.values()), "running task")
+    confirm(f"remove job {job_name}{settings.at_cluster} and stop its {running}", yes=yes)
+    left = volumes_left(client.volumes(), job_name)
+    answer(settings, client.delete_job(job_name))
+    note(f"removed job {job_name}{left}")
+    if not detach:
+        _await_end(settings, found, desired="remove")
+    note(f"next: cube {'volume' if left else 'job'} ls")
+
+
+def volumes_left(volumes: Sequence[VolumeView], job: str) -> str:
+    """Return a note on where the data of a removed job stays, or ""."""
+    places = sorted(
+        {f"{one.name} on {one.node_name}" for one in volumes if one.job == job and not one.lost}
+    )
+    return f"; its data stays: {listed(places, VOLUMES_SHOWN_MAX)}" if places else ""
+
+
+@group("job")
+def job() -> None:
+    """Manage jobs and their versions."""
+
+
+@command("ls")
+@click.option(
+    "--type", "type_", metavar="TYPE", default="", help="Only service, batch, system or cron jobs."
+)
+@click.option(
+    "--status", metavar="STATUS", default="", help="Only running, degraded, stopped … jobs."
+)
+def job_ls(settings: Settings, type_: str, status: str) -> None:
+    """List jobs."""
+    client = settings.client
+    jobs = listing(
+        settings, client, "/v1/jobs", lambda: client.jobs(type_, status), type=type_, status=status
+    )
+    if jobs is None:
+        return
+    print_jobs(settings, jobs)
+    if not jobs:
+        first = first_job([node.drivers for node in settings.client.nodes()])
+        note(f"no jobs yet. next: {first} && cube run job.toml")
+
+
+def first_job(drivers: Sequence[Mapping[str, DriverView]]) -> str:
+    """What makes a job file that the nodes can run: those of a service run no plain processes unless told
+    to. `drivers`: of each node."""
+    working = {name for one in drivers for name, driver in one.items() if driver.healthy}
+    return f"cube job init{' --driver docker' if working == {'docker'} else ''} > job.toml"
+
+
+def print_jobs(settings: Settings, jobs: list[JobView]) -> None:
+    """A line per job."""
+    style = Style(settings)
+    rows = []
+    for found in jobs:
+        groups = found.groups.values()
+        count = sum(group.count for group in groups)
+        healthy = sum(group.healthy for group in groups)
+        done = sum(group.completed for group in groups)
+        progress = f"{done}/{count} complete" if found.type == "batch" else f"{healthy}/{count}"
+        if found.type == "cron":
+            progress = f"next in {until(found.next_run_at)}" if found.next_run_at else "–"
+        rows.append(
+            [found.name, found.type, f"v{found.version}", style.state(found.status), progress,
+             age(found.created_at)]
+        )  # fmt: skip
+    if rows:
+        table(["JOB", "TYPE", "VERSION", "STATUS", "TASKS", "AGE"], rows)
+
+
+@command("show")
+@click.argument("job_name", metavar="JOB")
+def job_show(settings: Settings, job_name: str) -> None:
+    """Show a job with its spec, as JSON."""
+    raw(settings.client.read_raw(f"/v1/jobs/{job_name}"))
+
+
+@command("versions")
+@click.argument("job_name", metavar="JOB")
+def job_versions(settings: Settings, job_name: str) -> None:
+    """List the last versions of a job, newest first."""
+    if settings.output == "json":
+        raw(settings.client.read_raw(f"/v1/jobs/{job_name}/versions"))
+        return
+    versions = settings.client.versions(job_name)
+    rows = [
+        [f"v{item.version}", age(item.created_at), "yes" if item.stable else "–", _by(item)]
+        for item in versions
+    ]
+    table(["VERSION", "AGE", "WAS HEALTHY", "BY"], sorted(rows, key=lambda row: -int(row[0][1:])))
+    note(f"next: cube rollback {job_name} [VERSION]")
+
+
+def _by(version: JobVersionView) -> str:
+    """Who submitted it, or set what it was made for."""
+    actor = actor_name(version.by, version.actor)
+    return f"{actor}: {version.reason}" if version.reason else actor
+
+
+@command("validate")
+@click.argument("words", nargs=-1, metavar="FILE|-")
+@job_files
+def job_validate(
+    settings: Settings,
+    words: tuple[str, ...],
+    filenames: tuple[str, ...],
+    format_: str | None,
+    profiles: tuple[str, ...],
+    project: str | None,
+) -> None:
+    """Check a job file or compose file and report all errors. Works without an agent."""
+    files = named(words, filenames, format_, profiles, "job validate", project)
+    spec = read_spec(files)
+    if settings.output == "json":
+        raw(json.dumps({"valid": True, "name": spec.name, "groups": sorted(spec.groups)}).encode())
+    groups = plural(len(spec.groups), "group")
+    said = " with ".join(files.names)
+    verb = "is" if len(files.names) == 1 else "are"
+    note(f"{said} {verb} valid: job {spec.name}, {groups}. next: cube run {files.words()}")
+
+
+@command("convert")
+@click.argument("words", nargs=-1, metavar="FILE|-")
+@job_files
+def job_convert(
+    settings: Settings,
+    words: tuple[str, ...],
+    filenames: tuple[str, ...],
+    format_: str | None,
+    profiles: tuple[str, ...],
+    project: str | None,
+) -> None:
+    """Print compose files, or a job in JSON, as a job file. Works without an agent."""
+    spec = read_spec(named(words, filenames, format_, profiles, "job convert", project))
+    if settings.output == "json":
+        from cube.jobfile.render import render
+
+        raw(json.dumps(render(spec)).encode())
+        return
+    from cube.jobfile.toml import job_toml
+
+    out(job_toml(spec).rstrip("\n"))
+
+
+for item in (
+    job_ls,
+    job_show,
+    job_runs,
+    job_trigger,
+    job_versions,
+    job_validate,
+    job_convert,
+    job_init,
+):
+    job.add_command(item)

@@ -1,0 +1,285 @@
+"""`cube plan`: what would come of a job file, of a drain, of the loss of a node."""
+
+from __future__ import annotations
+
+import json
+import re
+from collections.abc import Callable, Sequence
+
+import click
+
+from cube.cli.commands.jobs.run_submission import review, submission_of
+from cube.cli.context import Settings, command
+from cube.cli.exits import FAILED, OK, UNPLACED, USAGE, CommandError, clean
+from cube.cli.explanations import print_explanations
+from cube.cli.files.compose import words_of
+from cube.cli.files.job_files import JobFiles, job_files, named, read_job, unnamed
+from cube.cli.files.stored_values import plan_to_store
+from cube.cli.job_state import from_cluster
+from cube.cli.output import Style, answer, note, out, table
+from cube.client.base import JSON
+from cube.jobfile.keys import DURATION_KEYS, SIZE_KEYS
+from cube.model.units import exact_duration, exact_size, plural
+from cube.model.views.dry_runs import (
+    ChangeView,
+    GroupEffectView,
+    JobPlanView,
+    MoveView,
+    NodePlanView,
+)
+from cube.model.views.jobs import JobView
+from cube.model.views.why import ExplanationView
+
+ROWS_SHOWN = 100  # of a table of slots: more is for `-o json`
+VALUE_CHARS_MAX = 60  # of a value in the list of changes
+_DIGEST_TAIL = re.compile(r"(@sha256:[0-9a-f]{12})[0-9a-f]{52}")
+_ACTIONS = ("drain", "lose")
+
+
+@command("plan")
+@click.argument("words", nargs=-1, metavar="FILE|- | drain NODE | lose NODE")
+@job_files
+@click.option(
+    "--deadline", metavar="TIME", default="5m", help="Deadline of the drain, such as 10m."
+)
+@click.pass_context
+def plan(
+    ctx: click.Context,
+    settings: Settings,
+    words: tuple[str, ...],
+    filenames: tuple[str, ...],
+    format_: str | None,
+    profiles: tuple[str, ...],
+    project: str | None,
+    deadline: str,
+) -> None:
+    """Show what a job file would change and where its tasks would run, or which tasks would move if a
+    node were drained or lost. Changes nothing.
+
+    Exit: 0 no changes, 1 changes. drain and lose: 0 all tasks fit on other nodes, 3 some do not.
+    """
+    if len(words) == 2 and words[0] in _ACTIONS and not filenames:
+        ctx.exit(_plan_node(settings, words[0], words[1], deadline))
+    if words in ((_ACTIONS[0],), (_ACTIONS[1],)) and not filenames:
+        raise CommandError(USAGE, "missing NODE", hint=f"cube plan {words[0]} NODE\ncube node ls")
+    if (not words and not filenames) or (len(words) > 1 and words[0] in _ACTIONS):
+        told = (
+            f"{' '.join(words)!r} cannot be planned"
+            if words
+            else "nothing to plan: name a job file"
+        )
+        raise CommandError(
+            USAGE, told,
+            hint=f"{unnamed('plan') or 'cube plan FILE'}\ncube plan drain NODE\ncube plan lose NODE",
+        )  # fmt: skip
+    ctx.exit(_plan_job(settings, named(words, filenames, format_, profiles, "plan", project)))
+
+
+def _plan_job(settings: Settings, files: JobFiles) -> int:
+    read = read_job(files, settings.client)
+    _, values, loss = review(
+        settings.client, submission_of(files, read, is_built=bool(read.builds))
+    )
+    found = settings.client.plan_job(read.data, read.content_type, plan_to_store(values))
+    warnings = [files.advice(warning) for warning in found.warnings]  # these are printed below
+    for sentence in () if loss is None else loss.sentences:
+        if sentence not in warnings:
+            note(clean(f"warning: {sentence}"))
+    if read.builds:
+        services = ", ".join(name for one in read.builds for name in one.services)
+        note(
+            f"not in this plan: cube run --build also replaces {services} if the image comes out different"
+        )
+    options = "" if loss is None else "--yes "
+    options += "--build " if read.builds else ""
+    again = f"cube run {options}--check-version {found.version} {files.words()}"
+    return _show(settings, found, files.advice, again)
+
+
+def plan_update(settings: Settings, job: JobView, data: bytes, words: str, image: str = "") -> int:
+    """What `cube update WORDS` would do to the job. `data`: its whole new spec. `image`: that
+    WORDS name. Return the exit code."""
+    found = settings.client.plan_job(data, JSON, is_update=True, image=image)
+    again = f"cube update --check-version {found.version} {words}"
+    return _show(settings, found, words_of(job), again)
+
+
+def _show(settings: Settings, found: JobPlanView, advice: Callable[[str], str], again: str) -> int:
+    """`again`: the command that does it."""
+    answer(settings, found)
+    groups = [group for group in found.groups.values() if _changes(group)]
+    code = FAILED if found.changed or groups else OK
+    if settings.output == "json":
+        return code
+    for warning in found.warnings:
+        note(advice(f"warning: {warning}"))
+    style = Style(settings)
+    _print_title(found)
+    _print_changes(style, found.changes, advice)
+    if found.cluster_images:
+        out(from_cluster(found.cluster_images))
+    if any(_changes(group) or group.unplaced for group in found.groups.values()):
+        out()
+        _print_groups(style, found.groups)
+    _print_moves(style, found.moves, "")
+    _print_rest(found.explanations, found.cut, lambda line: out(advice(line)))
+    if found.fails:
+        out(f"the rollout would fail: {clean(found.fails)}")
+    for other in found.others:
+        out()
+        out(f"also changed: {other.job}")
+        _print_moves(style, other.moves, f"{other.job}.")
+        print_explanations(other.explanations, out)
+    if code == OK:
+        out(f"next: cube status {found.name}")
+        return code
+    out()
+    out("to apply exactly this plan (exits with 5 if the job has changed since):")
+    out(f"  {again}")
+    return code
+
+
+def _plan_node(settings: Settings, action: str, name: str, deadline: str) -> int:
+    found = settings.client.plan_node(name, action, deadline)
+    answer(settings, found)
+    code = OK if found.fits else UNPLACED
+    if settings.output != "json":
+        _print_node_plan(settings, found)
+    return code
+
+
+def _print_node_plan(settings: Settings, found: NodePlanView) -> None:
+    style = Style(settings)
+    verb = "draining" if found.action == "drain" else "losing"
+    if not found.jobs:
+        out(f"{verb} {found.node} would change nothing")
+    else:
+        out(f"{verb} {found.node} would change {plural(len(found.jobs), 'job')}:")
+        moves = [(job, move) for job in found.jobs for move in job.moves]
+        _print_rows(style, [(f"{job.job}.{move.group}.{move.slot}", move) for job, move in moves])
+    lacking = [job for job in found.jobs if job.displaced]
+    if lacking:
+        count = sum(job.displaced for job in lacking)
+        out()
+        out(f"{plural(count, 'task')} could not be placed:")
+        print_explanations([one for job in lacking for one in job.explanations], out)
+    elif found.jobs:
+        out("all affected tasks fit on other nodes")
+    if found.cut:
+        out(f"note: {found.cut}")
+    if found.action == "drain":
+        out(f"next: cube node drain {found.node}")
+
+
+def _changes(group: GroupEffectView) -> bool:
+    return bool(group.create or group.stop or group.update_in_place or group.replace)
+
+
+def _print_title(found: JobPlanView) -> None:
+    if found.version == 0:
+        out(f"job {found.name} is new:")
+    elif not found.changed:
+        out(f"job {found.name} v{found.version} already matches the file")
+    elif not found.changes:
+        out(f"job {found.name} v{found.version} would be started again")
+    else:
+        out(f"job {found.name} v{found.version} → v{found.version + 1}:")
+
+
+def _print_changes(
+    style: Style, changes: Sequence[ChangeView], advice: Callable[[str], str]
+) -> None:
+    changes = [part for change in changes for part in _by_mount(change)]
+    paths = [advice(change.path) for change in changes]
+    width = max(map(len, paths), default=0)
+    for change, told in zip(changes, paths, strict=True):
+        path = f"{told:<{width}}"
+        old, new = (_value(change.path, value) for value in (change.old, change.new))
+        if change.old is None:
+            out(style.paint(f"  + {path}  {new}", "green"))
+        elif change.new is None:
+            out(style.paint(f"  - {path}  {old}", "red"))
+        else:
+            out(style.paint(f"  ~ {path}  {old} → {new}", "yellow"))
+
+
+def _by_mount(change: ChangeView) -> list[ChangeView]:
+    """Split a change of a group's mounts into a line for each mount, because the list is too long."""
+    if not change.path.endswith(".mounts"):
+        return [change]
+    old, new = (value if isinstance(value, list) else [] for value in (change.old, change.new))
+
+    def shown(mount: dict[str, object]) -> str:
+        is_read_only = mount.get("read_only") and not mount.get("copy_to")
+        what = f"{mount.get('type')} {mount.get('source', '')}".rstrip()
+        return f"{mount.get('target')}: {what}{', read-only' if is_read_only else ''}"
+
+    removed = [ChangeView(change.path, shown(one), None) for one in old if one not in new]
+    added = [ChangeView(change.path, None, shown(one)) for one in new if one not in old]
+    return [*removed, *added] or [change]
+
+
+def _value(path: str, value: object) -> str:
+    """As a job file would say it, on one line."""
+    key = path.rpartition(".")[2]
+    if isinstance(value, str):
+        text = value
+    elif isinstance(value, (int, float)) and not isinstance(value, bool) and ".env." not in path:
+        if key in SIZE_KEYS:
+            text = exact_size(int(value))
+        elif key in DURATION_KEYS:
+            text = exact_duration(round(value * 1000))
+        else:
+            text = f"{value:g}"
+    else:
+        text = json.dumps(value)
+    text = _DIGEST_TAIL.sub(r"\1", clean(text.replace("\n", " ")))
+    return text if len(text) <= VALUE_CHARS_MAX else text[: VALUE_CHARS_MAX - 1] + "…"
+
+
+def _print_groups(style: Style, groups: dict[str, GroupEffectView]) -> None:
+    table(
+        ["GROUP", "CREATE", "REPLACE", "IN PLACE", "STOP", "UNPLACED"],
+        [
+            [
+                name,
+                *(
+                    str(number) if number else "–"
+                    for number in (one.create, one.replace, one.update_in_place, one.stop)
+                ),
+                style.paint(str(one.unplaced), "red") if one.unplaced else "–",
+            ]
+            for name, one in groups.items()
+        ],
+    )
+
+
+def _print_moves(style: Style, moves: Sequence[MoveView], prefix: str) -> None:
+    _print_rows(style, [(f"{prefix}{move.group}.{move.slot}", move) for move in moves])
+
+
+def _print_rows(style: Style, rows: Sequence[tuple[str, MoveView]]) -> None:
+    """A slot that had no task and gets none is among what has no place, with the reasons."""
+    rows = [(name, move) for name, move in rows if move.came_from or move.node]
+    if not rows:
+        return
+    out()
+    table(
+        ["SLOT", "NOW", "THEN"],
+        [
+            [name, move.came_from or "–", move.node or style.paint("–", "red")]
+            for name, move in rows[:ROWS_SHOWN]
+        ],
+    )
+    if len(rows) > ROWS_SHOWN:
+        out(f"… and {plural(len(rows) - ROWS_SHOWN, 'more slot')}: -o json shows all")
+
+
+def _print_rest(
+    explanations: Sequence[ExplanationView], cut: str, line: Callable[[str], None]
+) -> None:
+    if explanations:
+        out()
+        print_explanations(explanations, line)
+    if cut:
+        out(f"note: {cut}")

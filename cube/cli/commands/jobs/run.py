@@ -1,0 +1,287 @@
+"""`cube run`."""
+
+from __future__ import annotations
+
+import functools
+import json
+import shlex
+import sys
+import time
+from collections.abc import Mapping, Sequence
+
+import click
+
+from cube.cli.answers import print_answers
+from cube.cli.commands.jobs.job_runs import next_run
+from cube.cli.commands.jobs.run_directory import run_here
+from cube.cli.commands.jobs.run_submission import Submission, ask, submission_of, submit
+from cube.cli.context import Settings, command
+from cube.cli.exits import INTERRUPTED, USAGE, CommandError
+from cube.cli.files.compose import in_its_words, words_of
+from cube.cli.files.job_files import FORMATS, JobFiles, ReadJob, job_files, named, read_job, unnamed
+from cube.cli.job_state import from_cluster
+from cube.cli.output import note, out, raw
+from cube.cli.waiting.rollout import Watch
+from cube.cli.waiting.watching import display, keep_watching
+from cube.client.client import Client
+from cube.client.errors import ApiProblem
+from cube.model.origin import COMMAND
+from cube.model.views.jobs import JobChanged
+
+
+@command("run", waits=True, context_settings={"ignore_unknown_options": False})
+@click.argument("words", nargs=-1, metavar="[FILE|-] [-- CMD...]")
+@job_files
+@click.option("--build", "is_built", is_flag=True, help="Build and send what has `build` first.")
+@click.option("--image", metavar="IMAGE", help="Run this image, without a file.")
+@click.option("--name", metavar="N", help="Name of the job made from --image or CMD.")
+@click.option("--count", type=int, metavar="N", default=1, help="Number of tasks (1).")
+@click.option(
+    "-p", "--publish", multiple=True, metavar="HOST:TARGET", help="Publish a port: 8080:80."
+)
+@click.option("-e", "--env", multiple=True, metavar="K=V", help="An environment variable.")
+@click.option("--memory", metavar="SIZE", help="Memory to reserve (64MiB); not a limit.")
+@click.option("--memory-max", metavar="SIZE", help="Memory limit; none without it.")
+@click.option("--cpu", metavar="CORES", help="Cores to reserve, such as 0.5 (0.1).")
+@click.option("--detach", is_flag=True, help="Return immediately.")
+@click.option("--check-version", type=int, metavar="N", help="Only if the job is at version N.")
+@click.option("-y", "--yes", is_flag=True, help="Replace a job without asking for confirmation.")
+def run_command(
+    settings: Settings,
+    words: tuple[str, ...],
+    filenames: tuple[str, ...],
+    format_: str | None,
+    profiles: tuple[str, ...],
+    project: str | None,
+    is_built: bool,
+    image: str | None,
+    name: str | None,
+    count: int,
+    publish: tuple[str, ...],
+    env: tuple[str, ...],
+    memory: str | None,
+    memory_max: str | None,
+    cpu: str | None,
+    detach: bool,
+    check_version: int | None,
+    yes: bool,
+) -> None:
+    """Submit a job file or compose file (- for standard input) and wait until it is healthy.
+
+    Without a file: cube run --image IMAGE [-- CMD...], or cube run -- CMD... for a process.
+    """
+    client = settings.client
+    directory, prepare = "", None
+    before, after = files_and_command(words)
+    if not before and not filenames:
+        _check_no_file(profiles, project, is_built=is_built)
+        resources = {"memory": memory, "memory_max": memory_max, "cpu": cpu}
+        new, directory = _without_file(client, image, after, name, count, publish, env, resources)
+        again = "the same command with --yes"
+    else:
+        _check_file_alone(
+            before,
+            after,
+            image,
+            is_given=bool(image or name or publish or env or count != 1),
+            has_resources=bool(memory or memory_max or cpu),
+        )
+        files = named(before, filenames, format_, profiles, "run", project)
+        read = read_job(files, client)
+        if read.content_type == FORMATS["json"] and _is_book_task(read.data) and not is_built:
+            _run_book_task(settings, client, read.data)
+            return
+        new = submission_of(files, read, is_built=is_built)
+        if read.builds or is_built:
+            prepare = functools.partial(_provide_images, settings, files, read, is_built=is_built)
+        again = f"cube run --yes {'--build ' if is_built else ''}{files.words()}"
+    try:
+        consent = None if yes else functools.partial(ask, again=again)
+        changed = submit(client, new, check_version, consent, prepare)
+    except ApiProblem as problem:
+        if new.format_:
+            problem.detail = in_its_words(problem.detail)
+        raise
+    if directory:
+        note(directory)
+    follow(settings, client, changed, "submitted", began=time.monotonic(), detach=detach)
+
+
+def _provide_images(settings: Settings, files: JobFiles, read: ReadJob, *, is_built: bool) -> None:
+    from cube.cli.images.build import make_sure
+
+    make_sure(settings, files, read.builds, is_built=is_built)
+
+
+WITHOUT_FILE = ("cube run --image IMAGE", "cube run -- CMD...", "cube job init > job.toml")
+
+
+def files_and_command(words: tuple[str, ...]) -> tuple[tuple[str, ...], tuple[str, ...]]:
+    """What are files, what the command. click has taken the `--` away; the command line has it."""
+    arguments = sys.argv[1:]
+    after = arguments[arguments.index("--") + 1 :] if "--" in arguments else []
+    return words[: len(words) - len(after)], tuple(after)
+
+
+def _check_no_file(profiles: Sequence[str], project: str | None, *, is_built: bool) -> None:
+    """Raises CommandError for options that only files take."""
+    if profiles:
+        raise CommandError(USAGE, "--profile requires a compose file")
+    if project is not None:
+        raise CommandError(USAGE, "--project requires a compose file", hint="--name NAME")
+    if is_built:
+        hint = unnamed("run --build") or "cube run --build compose.yaml"
+        raise CommandError(USAGE, "--build requires a compose file", hint=hint)
+
+
+def _check_file_alone(
+    files: Sequence[str],
+    words: Sequence[str],
+    image: str | None,
+    *,
+    is_given: bool,
+    has_resources: bool,
+) -> None:
+    """Raises CommandError for what only a job without a file takes: a command, and options."""
+    if words:
+        what = "a command cannot be combined with a file"
+        raise CommandError(USAGE, what, hint=f"cube run -- {shlex.join(words)}")
+    if is_given:  # `--image IMAGE CMD`, as `docker run` has it
+        hint = f"cube run --image {image} -- {shlex.join(files)}" if image and files else ""
+        what = "--image, --name, --count, -p and -e cannot be combined with a file"
+        raise CommandError(USAGE, what, hint=hint)
+    if has_resources:
+        raise CommandError(
+            USAGE, "--memory, --memory-max and --cpu cannot be combined with a file",
+            hint="set resources.memory, memory_max and cpu of the group in the file",
+        )  # fmt: skip
+
+
+def _without_file(
+    client: Client, image: str | None, words: tuple[str, ...], name: str | None, count: int,
+    publish: tuple[str, ...], env: tuple[str, ...], resources: Mapping[str, str | None],
+) -> tuple[Submission, str]:  # fmt: skip
+    """The job that the options make, and a sentence about its directory, or ""."""
+    if not words and not image:
+        hint = "\n".join([unnamed("run") or "cube run FILE", *WITHOUT_FILE])
+        raise CommandError(
+            USAGE, "nothing to run: name a job file, --image or a command", hint=hint
+        )
+    data, directory = run_here(client, _made(image, words, name, count, publish, env, resources))
+    line = shlex.join([*(["--image", image] if image else []), *(["--", *words] if words else [])])
+    return Submission(data, FORMATS["json"], "", COMMAND, line, is_named=bool(name)), directory
+
+
+def _made(
+    image: str | None, words: tuple[str, ...], name: str | None, count: int,
+    publish: tuple[str, ...], env: tuple[str, ...], resources: Mapping[str, str | None],
+) -> bytes:  # fmt: skip
+    from cube.jobfile.one_task import simple_job
+    from cube.jobfile.render import render
+    from cube.model.errors import BadConfig
+
+    try:
+        spec = simple_job(
+            image=image or "", command=words, name=name or "", count=count, publish=publish, env=env,
+            resources=resources,
+        )  # fmt: skip
+    except BadConfig as bad:
+        raise CommandError(
+            USAGE,
+            "invalid job",
+            "\n".join(str(error) for error in bad.errors),
+            "cube run --help",
+        ) from None
+    return json.dumps(render(spec)).encode()
+
+
+def follow(
+    settings: Settings,
+    client: Client,
+    changed: JobChanged,
+    verb: str,
+    *,
+    began: float,
+    detach: bool,
+    is_new: bool = True,
+) -> None:
+    """Wait until the new version's deployment is successful, or the batch complete, and show the way there.
+    `is_new` False: it is a version that there was before. Raises CommandError when it has failed."""
+    settings.report.change(changed)
+    found = client.job(changed.name)
+    advice = words_of(found)
+    for warning in changed.warnings:
+        note(advice(f"warning: {warning}"))
+    if not changed.changed:
+        note(f"{changed.name} v{changed.version} is unchanged")
+    else:
+        how = "" if detach else "; Ctrl-C stops watching, the job keeps running"
+        note(f"{changed.name} v{changed.version} {verb}{how}")
+        if found.cluster_images:
+            note(from_cluster(found.cluster_images))
+    if found.type == "cron" and (changed.changed or not detach):
+        # Its runs come when they are due: nothing to wait for.
+        _end(settings, client, changed.name, next_run(found))
+        return
+    if detach:
+        _end(settings, client, changed.name, "", "detached")
+        note(f"next: cube status {changed.name}")
+        return
+    shown = display(settings)
+    keep_watching(settings, client, shown.pause)
+    watch = Watch(
+        client, changed.name, changed.version, settings.timeout_s, changed.deployment_id,
+        is_new and changed.changed, shown,
+    )  # fmt: skip
+    watch.advice = advice
+    try:
+        job = watch.until_done()
+    except KeyboardInterrupt:
+        shown.interrupted()
+        note(f"stopped watching; {changed.name} keeps running. next: cube status {changed.name}")
+        raise click.exceptions.Exit(INTERRUPTED) from None
+    took = time.monotonic() - began
+    if watch.awaits_promotion:
+        told = f"canaries of {job.name} v{job.version} are healthy; promote them to continue"
+        _end(settings, client, job.name, told, "waiting")
+        name = changed.deployment_id
+        note(f"next: cube deployment promote {name}   cube deployment fail {name}")
+        return
+    if job.type == "batch":
+        told = f"{job.name} v{job.version} completed in {took:.1f}s"
+    else:
+        state = "running" if any(group.running for group in job.groups.values()) else "done"
+        told = f"{job.name} v{job.version} is {state}: {watch.summary} ({took:.1f}s)"
+    _end(settings, client, job.name, told)
+    note(f"next: cube ps {job.name}   cube logs {job.name}   cube status {job.name}")
+
+
+def _end(settings: Settings, client: Client, name: str, told: str, result: str = "done") -> None:
+    """The result, and where the job answers."""
+    services = client.services(name) if settings.output != "name" else []
+    if settings.output == "json":
+        urls = [one.url for service in services for one in service.answers]
+        sites = [f"https://{site.name}" for service in services for site in service.sites]
+        settings.report.done(told or f"did not wait for {name}", result, [*sites, *urls])
+        return
+    if told:
+        note(told)
+    if settings.output == "name":
+        out(name)
+    else:
+        print_answers(services, note, f"cube service ls {name}")
+
+
+def _is_book_task(data: bytes) -> bool:
+    try:
+        tree = json.loads(data)
+    except ValueError:
+        return False
+    return isinstance(tree, dict) and "Task" in tree and "groups" not in tree
+
+
+def _run_book_task(settings: Settings, client: Client, data: bytes) -> None:
+    answer = client.submit_book_task(data)
+    if settings.output == "json":
+        raw(answer)
+    note("created a job for the task. next: cube ps")

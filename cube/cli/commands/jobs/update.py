@@ -1,0 +1,163 @@
+"""`cube update`: one thing of a running job changed, without its file."""
+
+from __future__ import annotations
+
+import json
+import shlex
+import time
+
+import click
+
+from cube.cli.commands.jobs.run import files_and_command, follow
+from cube.cli.commands.jobs.run_submission import for_its_version
+from cube.cli.context import Settings, command
+from cube.cli.exits import NOT_FOUND, USAGE, CommandError
+from cube.cli.job_state import spec_of
+from cube.cli.output import note
+from cube.client.client import Client
+from cube.jobfile.update import GroupUpdate, updated
+from cube.model.views.jobs import JobChanged, JobView
+
+EXAMPLES = (
+    "cube update shop/web --image nginx:1.28",
+    "cube update shop/web --env LOG_LEVEL=debug --env-rm TRACE",
+    "cube update shop/web --memory 256MiB",
+)
+
+
+@command("update", waits=True, context_settings={"ignore_unknown_options": False})
+@click.argument("words", nargs=-1, metavar="JOB[/GROUP] [-- CMD...]")
+@click.option("--image", metavar="IMAGE", help="Run this image.")
+@click.option(
+    "-e", "--env", "--env-add", multiple=True, metavar="K=V", help="Set an environment variable."
+)
+@click.option("--env-rm", multiple=True, metavar="K", help="Remove an environment variable.")
+@click.option("--memory", metavar="SIZE", help="Memory reserved for each task, e.g. 256MiB.")
+@click.option("--memory-max", metavar="SIZE", help="Memory limit of each task.")
+@click.option("--cpu", type=float, metavar="CORES", help="Cores reserved for each task, e.g. 0.5.")
+@click.option("--cpu-max", type=float, metavar="CORES", help="CPU limit of each task.")
+@click.option("--count", "--replicas", type=int, metavar="N", help="Number of tasks.")
+@click.option("--plan", is_flag=True, help="Show what would change, and change nothing.")
+@click.option("--detach", is_flag=True, help="Return immediately.")
+@click.option("--check-version", type=int, metavar="N", help="Only if the job is at version N.")
+@click.pass_context
+def update(
+    ctx: click.Context,
+    settings: Settings,
+    words: tuple[str, ...],
+    image: str | None,
+    env: tuple[str, ...],
+    env_rm: tuple[str, ...],
+    memory: str | None,
+    memory_max: str | None,
+    cpu: float | None,
+    cpu_max: float | None,
+    count: int | None,
+    plan: bool,
+    detach: bool,
+    check_version: int | None,
+) -> None:
+    """Change the image, variables, resources, command or count of a running group, through a rollout.
+
+    Everything else stays as it was submitted. The job's file is not changed: edit it too, or the next
+    `cube run FILE` changes the job back.
+    """
+    names, argv = files_and_command(words)
+    resources = {"memory": memory, "memory_max": memory_max, "cpu": cpu, "cpu_max": cpu_max}
+    change = GroupUpdate(
+        image=image,
+        command=argv,
+        env=_variables(env),
+        env_rm=env_rm,
+        count=count,
+        resources={key: value for key, value in resources.items() if value is not None},
+    )
+    if len(names) != 1:
+        what = f"expected one job, got {' '.join(names)}" if names else "no job named"
+        raise CommandError(USAGE, what, hint="\n".join(EXAMPLES))
+    if not change:
+        raise CommandError(USAGE, f"nothing to change in {names[0]}", hint="\n".join(EXAMPLES))
+    if plan:
+        from cube.cli.commands.jobs.plan import plan_update
+
+        found, group = _target(settings.client, names[0], change)
+        tree = json.dumps(updated(found.spec, group, change)).encode()
+        again = shlex.join([f"{found.name}/{group}", *_options(change)])
+        ctx.exit(plan_update(settings, found, tree, again, change.image or ""))
+    began = time.monotonic()
+    changed = _change(settings.client, names[0], change, check_version)
+    follow(settings, settings.client, changed, "submitted", began=began, detach=detach)
+
+
+def _change(
+    client: Client, name: str, change: GroupUpdate, check_version: int | None
+) -> JobChanged:
+    """Two updates at the same time both count: the second one begins again from the first one's result."""
+
+    def look_and_write() -> JobChanged:
+        found, group = _target(client, name, change)
+        tree = updated(found.spec, group, change)
+        version = found.version if check_version is None else check_version
+        changed = client.update(tree, version, change.image or "")
+        _note_surprises(found, group, change)
+        return changed
+
+    return for_its_version(look_and_write, check_version)
+
+
+def _note_surprises(found: JobView, group: str, change: GroupUpdate) -> None:
+    if found.status in ("stopping", "stopped"):
+        note(f"{found.name} was stopped; this starts it")
+    known = spec_of(found, group)["env"]
+    for name in change.env_rm:
+        if name not in known:
+            note(f"warning: {found.name}/{group} has no variable {name}")
+
+
+def _target(client: Client, text: str, change: GroupUpdate) -> tuple[JobView, str]:
+    """The job, and the group that is meant. Raises CommandError."""
+    name, slash, group = text.partition("/")
+    if "." in name and not slash:  # shop.web, or a task's name
+        job, rest = name.split(".", 1)
+        what = f"{text} is not a job"
+        there = shlex.join([f"{job}/{rest.partition('.')[0]}", *_options(change)])
+        raise CommandError(USAGE, what, hint=f"cube update {there}")
+    found = client.job(name)
+    groups = sorted(found.groups)
+    if not group and len(groups) == 1:
+        group = groups[0]
+    if group not in groups:
+        what = f"job {name} has {len(groups)} groups; choose one"
+        what = f"job {name} has no group {group}" if group else what
+        each = [shlex.join([f"{name}/{one}", *_options(change)]) for one in groups]
+        hint = "\n".join(f"cube update {words}" for words in each)
+        raise CommandError(NOT_FOUND if group else USAGE, what, hint=hint)
+    if change.image is not None and spec_of(found, group).get("driver") == "process":
+        what = f"{name}/{group} runs a process, which has no image"
+        raise CommandError(USAGE, what, hint=f"cube update {name}/{group} -- CMD...")
+    return found, group
+
+
+def _options(change: GroupUpdate) -> list[str]:
+    """As they are written on a command line. (That of this process may have a token in it.)"""
+    found = [] if change.image is None else ["--image", change.image]
+    for name, value in change.env.items():
+        found += ["--env", f"{name}={value}"]
+    for name in change.env_rm:
+        found += ["--env-rm", name]
+    for key, amount in change.resources.items():
+        found += [f"--{key.replace('_', '-')}", str(amount)]
+    if change.count is not None:
+        found += ["--count", str(change.count)]
+    return [*found, "--", *change.command] if change.command else found
+
+
+def _variables(pairs: tuple[str, ...]) -> dict[str, str]:
+    found = {}
+    for pair in pairs:
+        name, equals, value = pair.partition("=")
+        if not equals or not name:
+            hint = f"--env {name or 'NAME'}=VALUE\n--env-rm {name or 'NAME'}"
+            raise CommandError(USAGE, f"expected NAME=VALUE, got {pair!r}", hint=hint)
+        found[name] = value
+    return found

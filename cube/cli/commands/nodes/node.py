@@ -1,0 +1,248 @@
+"""`cube node`."""
+
+from __future__ import annotations
+
+import click
+
+from cube.cli.commands.nodes.drain import node_drain, node_undrain
+from cube.cli.commands.nodes.gc import node_gc
+from cube.cli.confirm import confirm, yes_option
+from cube.cli.context import Settings, command, group
+from cube.cli.exits import FAILED, USAGE, CommandError, clean
+from cube.cli.output import Style, age, answer, listing, note, out, raw, table
+from cube.client.client import Client
+from cube.model.launch import DISK_FACT, DISK_SHORT
+from cube.model.levels import KEPT_DATA, OWNERSHIP
+from cube.model.units import format_size, listed, plural
+from cube.model.views.nodes import NodeView
+
+VOLUMES_NAMED_MAX = 5
+STILL_RUNNING = (
+    "its tasks are replaced at once, even with at_most_one; turn the host off if you can"
+)
+
+
+@group("node", invoke_without_command=True)
+@click.pass_context
+def node(ctx: click.Context) -> None:
+    """Manage the nodes of the cluster."""
+    if ctx.invoked_subcommand is None:  # the book's `cube node` lists them
+        settings = ctx.find_object(Settings)
+        assert settings is not None
+        _list(settings)
+
+
+@command("ls")
+def node_ls(settings: Settings) -> None:
+    """List nodes."""
+    _list(settings)
+
+
+def _list(settings: Settings) -> None:
+    client = settings.client
+    nodes = listing(settings, client, "/v1/nodes", client.nodes)
+    if nodes is not None:
+        print_nodes(settings, nodes)
+
+
+def print_nodes(settings: Settings, nodes: list[NodeView]) -> None:
+    """A line per node."""
+    style = Style(settings)
+    wide = settings.output == "wide"
+    header = [
+        "NODE",
+        "ADDRESS",
+        "STATUS",
+        "ROLE",
+        "CPU",
+        "MEMORY",
+        "TASKS",
+        "DRIVERS",
+        "AGE",
+        "LABELS",
+    ]
+    header += ["ID", "VERSION", "LEVEL"] if wide else []
+    rows = []
+    for found in nodes:
+        status = style.state(found.status)
+        if found.back_within is not None:
+            status = clean(found.status_reason)
+        if found.draining:
+            status += ",draining"
+        elif not found.eligible:
+            status += ",cordoned"
+        if _is_short(found):
+            status += ",disk short"
+        drivers = ",".join(name for name, info in sorted(found.drivers.items()) if info.healthy)
+        memory = f"{format_size(found.reserved.memory)} / {format_size(found.capacity.memory)}"
+        row = [
+            found.name,
+            found.http_address,
+            status,
+            style.paint(found.role, "cyan") if found.role == "leader" else found.role,
+            f"{found.reserved.cpu:g}/{found.capacity.cpu:g}",
+            memory,
+            str(found.tasks),
+            drivers or "–",
+            age(found.joined_at),
+            " ".join(f"{k}={v}" for k, v in sorted(found.labels.items())) or "–",
+        ]
+        rows.append(row + ([found.id, found.version, str(found.level)] if wide else []))
+    table(header, rows, spare=("DRIVERS", "AGE"), below="LABELS")
+
+
+@command("show")
+@click.argument("name", metavar="NODE")
+def node_show(settings: Settings, name: str) -> None:
+    """Show a node: its resources, drivers and tasks."""
+    from cube.cli.commands.tasks.task import present, print_tasks
+
+    client = settings.client
+    found = client.node(name)
+    if settings.output == "json":
+        raw(client.read_raw(f"/v1/nodes/{found.id}"))
+        return
+    print_nodes(settings, [found])
+    for driver, info in sorted(found.drivers.items()):
+        facts = " ".join(f"{k}={clean(v)}" for k, v in sorted(info.attributes.items()))
+        out(f"  {driver}: {'healthy' if info.healthy else clean(info.reason)}  {facts}".rstrip())
+    if found.mesh is not None:
+        said = " ".join(filter(None, (found.mesh.kind, found.mesh.network)))
+        out(f"  network: {said}" + (f" ({clean(found.mesh.reason)})" if found.mesh.reason else ""))
+    if found.images_full:
+        out(f"  images: no room for more ({clean(found.images_full)})")
+    tasks = present(client.tasks(node=found.id))
+    if tasks:
+        out()
+        print_tasks(settings, tasks)
+    if _is_short(found):
+        note(f"its disk is nearly full. next: cube node gc {found.name} --plan")
+
+
+def _is_short(node: NodeView) -> bool:
+    return any(info.attributes.get(DISK_FACT) == DISK_SHORT for info in node.drivers.values())
+
+
+@command("cordon")
+@click.argument("name", metavar="NODE")
+def node_cordon(settings: Settings, name: str) -> None:
+    """Place no new tasks on a node. Its present tasks stay."""
+    changed = settings.client.set_eligible(name, False)
+    answer(settings, changed)
+    note(f"cordoned {changed.name}. next: cube node uncordon {changed.name}")
+
+
+@command("uncordon")
+@click.argument("name", metavar="NODE")
+def node_uncordon(settings: Settings, name: str) -> None:
+    """Let a node accept new tasks again."""
+    changed = settings.client.set_eligible(name, True)
+    answer(settings, changed)
+    note(f"{changed.name} accepts tasks again")
+
+
+@command("label")
+@click.argument("name", metavar="NODE")
+@click.argument("labels", nargs=-1, required=True, metavar="K=V... K-")
+def node_label(settings: Settings, name: str, labels: tuple[str, ...]) -> None:
+    """Set labels (K=V) or remove them (K-)."""
+    client = settings.client
+    wanted = dict(client.node(name).labels)
+    for text in labels:
+        key, equals, value = text.partition("=")
+        if equals and key:
+            wanted[key] = value
+        elif text.endswith("-") and len(text) > 1:
+            wanted.pop(text[:-1], None)
+        else:
+            raise CommandError(
+                USAGE, f"{text!r} is neither K=V nor K-", hint=f"cube node label {name} zone=a"
+            )
+    changed = client.set_labels(name, wanted)
+    answer(settings, changed)
+    note(
+        f"{changed.name}: "
+        + (" ".join(f"{k}={v}" for k, v in sorted(wanted.items())) or "no labels")
+    )
+
+
+@command("rm")
+@click.argument("name", metavar="NODE")
+@click.option(
+    "--compromised", is_flag=True,
+    help="Its disk may be in the wrong hands: also replace the CA, keys, API tokens and certificates.",
+)  # fmt: skip
+@click.option(
+    "--keep-tokens",
+    is_flag=True,
+    help="With --compromised: remove only the tokens that Cube stored on nodes.",
+)
+@yes_option
+@click.option("--detach", is_flag=True, help="Return immediately.")
+def node_rm(
+    settings: Settings, name: str, compromised: bool, keep_tokens: bool, yes: bool, detach: bool
+) -> None:
+    """Remove a node that is down permanently, or with --compromised any node. Tasks with volumes there
+    wait for `cube volume recover`."""
+    from cube.cli.commands.cluster.rotate_ca import rotate_after_theft
+    from cube.cli.commands.theft_advice import CERTIFICATES_REPLACED, exposed
+
+    if keep_tokens and not compromised:
+        raise CommandError(USAGE, "--keep-tokens needs --compromised", hint=f"cube node rm {name}")
+    client = settings.client
+    found = client.node(name)
+    losses = _losses(client, found)
+    consequences = [*losses, *(["the cluster's CA and keys are replaced"] if compromised else [])]
+    if compromised and not keep_tokens:
+        consequences.append("all API tokens are removed, and you get a new one")
+    is_forced = compromised and client.settings().feature_level >= OWNERSHIP
+    if is_forced:
+        consequences += [CERTIFICATES_REPLACED, STILL_RUNNING]
+    # The API refuses to remove other nodes.
+    if consequences and (compromised or found.status in ("down", "left")):
+        confirm(f"remove node {found.name}{settings.at_cluster}", consequences, yes=yes)
+    advice = exposed(client, found.id) if compromised else []
+    changed = client.remove_node(name, compromised=is_forced)
+    answer(settings, changed)
+    if not changed.changed:
+        raise CommandError(FAILED, f"{name} was not removed")
+    note(f"removed {changed.name}{settings.at_cluster}")
+    for line in losses if yes else ():
+        note(line)
+    if not compromised:
+        if client.scheme == "https":
+            note(
+                "its disk still has the cluster's keys; if it was lost or stolen: "
+                "cube cluster rotate-ca --revoke-tokens"
+            )
+        return
+    if is_forced and yes:
+        note(STILL_RUNNING)
+    note("change these, because they were readable there:")
+    for line in advice:
+        note(f"  {line}")
+    reason = f"node {changed.name} was compromised"
+    rotate_after_theft(settings, reason, keep_tokens=keep_tokens, node_id=found.id, detach=detach)
+
+
+def _losses(client: Client, node: NodeView) -> list[str]:
+    """Return sentences about the volumes that are lost with a node."""
+    owners = [
+        f"{one.name} of {one.job}.{one.group}.{one.slot}"
+        for one in client.volumes()
+        if one.node_id == node.id
+    ]
+    if not owners:
+        return []
+    effect = "tasks that use them wait until you run cube volume recover"
+    if client.settings().feature_level < KEPT_DATA:
+        effect = "tasks that use them start on other nodes with empty volumes; cube stop JOB prevents that"
+    count = plural(len(owners), "volume")
+    return [f"this gives up {count} on {node.name}: {listed(owners, VOLUMES_NAMED_MAX)}", effect]
+
+
+for item in (
+    node_ls, node_show, node_drain, node_undrain, node_cordon, node_uncordon, node_label, node_gc,
+    node_rm,
+):  # fmt: skip
+    node.add_command(item)
