@@ -425,7 +425,7 @@ async def busy_cores(count: int) -> AsyncIterator[None]:
 
 def free_port() -> int:
     """One that nothing listens on, of the share that this run of the tests has."""
-    from tests.ports import (
+    from tests.support.ports import (
         free_port as of_this_run,  # here: members start without the checkout's tests
     )
 

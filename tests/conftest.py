@@ -11,8 +11,8 @@ from typing import Any
 import pytest
 from hypothesis import HealthCheck, settings
 
-from tests.environment import isolate_process
-from tests.suites import QUARANTINED
+from tests.support.environment import isolate_process
+from tests.support.suites import QUARANTINED
 
 QUARANTINE_PREFIX = "quarantined: "
 

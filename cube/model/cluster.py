@@ -293,7 +293,7 @@ class ClusterState(msgspec.Struct, frozen=True, kw_only=True):
     """Everything that is agreed. Iteration over a Map follows hashes, which differ between
     processes: sort before order can reach an output.
 
-    Invariants (tests.invariants): the indexes say what `tasks` says; `reserved[n]` is
+    Invariants (tests.support.invariants): the indexes say what `tasks` says; `reserved[n]` is
     the sum over unreleased tasks of n and never above n's capacity at the time of placement; each
     (advertise, protocol, host port) has one unreleased task at most.
     """

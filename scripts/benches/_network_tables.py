@@ -27,8 +27,8 @@ from cube.network.adapters.name_server import AsyncNameServer
 from cube.network.network_loop import NetworkLoop
 from cube.network.resolver import Resolver
 from cube.worker.adapters.held_ports import HeldPorts
-from tests.builders import job
 from tests.fakes.mesh_cluster import RANGE, MeshCluster, container, mesh_facts
+from tests.support.builders import job
 
 EACH = 10  # tasks of a service
 ON_A_NODE = 200  # tasks; 253 have addresses

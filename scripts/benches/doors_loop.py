@@ -22,11 +22,11 @@ from cube.model.cluster import ClusterState
 from cube.model.diagnostics.dry_run import DryRun
 from cube.model.diagnostics.explain import Explanation
 from cube.model.resources import Resources
-from tests.builders import GIB, World, facts, group, job
 from tests.fakes.cluster import FakeCluster
 from tests.fakes.scheduler_cluster import Cluster
 from tests.fakes.served import Served, served
-from tests.hostile import NAMES, TEXTS
+from tests.support.builders import GIB, World, facts, group, job
+from tests.support.hostile import NAMES, TEXTS
 
 READS = (
     "/v1/jobs", "/v1/jobs/large", "/v1/jobs/waits/why", "/v1/tasks?limit=1000",

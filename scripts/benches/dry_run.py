@@ -23,8 +23,8 @@ from cube.model.ids import JobId
 from cube.model.job import JobSpec, Placement
 from cube.model.lifecycle import NodeStatus
 from cube.model.resources import Resources
-from tests.builders import GIB, facts, group, job
 from tests.fakes.scheduler_cluster import Cluster
+from tests.support.builders import GIB, facts, group, job
 
 MIB = 1 << 20
 

@@ -27,8 +27,8 @@ from cube.model.images.repository import digest_of
 from tests.e2e.harness import TestCluster, wait_for
 from tests.faults.cluster import FaultCluster
 from tests.faults.networks import Hosts, inside
-from tests.ports import free_ports
-from tests.pushing import CONFIG, LAYER, descriptor
+from tests.support.ports import free_ports
+from tests.support.pushing import CONFIG, LAYER, descriptor
 
 PIECE_BYTES = 1 << 20
 BYTES = "application/octet-stream"

@@ -34,12 +34,12 @@ from cube.model.cluster import Node
 from cube.model.ids import NodeId
 from cube.ports.cluster import LogRequest
 from cube.raft import PySyncObjLog, RaftSettings
-from tests.builders import World, facts
 from tests.fakes.clock import FakeClock
 from tests.fakes.cluster import FakeCluster, FakePeers
 from tests.fakes.keys import stored_values
 from tests.fakes.served import token_desk
-from tests.ports import free_port
+from tests.support.builders import World, facts
+from tests.support.ports import free_port
 
 OPERATION = bytes(200)
 SEQUENTIAL = 500

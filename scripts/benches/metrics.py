@@ -12,8 +12,8 @@ from typing import Any
 
 from cube.model import commands as c
 from cube.model.lifecycle import Health, TaskState
-from tests.builders import TERM, World, job_spec, node_facts
 from tests.fakes.served import Served, served
+from tests.support.builders import TERM, World, job_spec, node_facts
 
 GROUP_TASKS = 20
 

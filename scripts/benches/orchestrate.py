@@ -63,11 +63,11 @@ from cube.ports.log import RaftRole
 from cube.scheduler.liveness import Liveness, Verdict
 from cube.scheduler.plan import Scheduler
 from cube.scheduler.plan_draft import Plan
-from tests.builders import GIB, World, facts, group, job
 from tests.fakes.cluster import FakePeers
 from tests.fakes.keys import stored_values
 from tests.fakes.served import token_desk
-from tests.ports import free_port
+from tests.support.builders import GIB, World, facts, group, job
+from tests.support.ports import free_port
 
 ROOT = Path(__file__).resolve().parent.parent.parent
 ENVIRONMENT = {**os.environ, "PYTHONPATH": f"{ROOT}:{ROOT / 'scripts'}"}  # of the other processes

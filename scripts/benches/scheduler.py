@@ -30,7 +30,7 @@ from cube.scheduler import score
 from cube.scheduler.attributes import satisfies
 from cube.scheduler.plan import Scheduler
 from cube.statemachine.apply import Step, apply
-from tests.builders import facts, group
+from tests.support.builders import facts, group
 
 GIB = 1 << 30
 NOW_MS = 1_700_000_000_000

@@ -39,8 +39,8 @@ from cube.raft.node import RaftNode
 from cube.raft.storage import journal
 from cube.statemachine import snapshot
 from cube.statemachine.content import content_digest
-from tests.builders import Machine, job
-from tests.ports import free_port
+from tests.support.builders import Machine, job
+from tests.support.ports import free_port
 
 TURN_S = 0.002
 TICK_S = 0.001

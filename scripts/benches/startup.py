@@ -18,7 +18,7 @@ from pathlib import Path
 from typing import Any
 
 from tests.e2e.harness import ROOT
-from tests.ports import free_ports
+from tests.support.ports import free_ports
 
 LOOK_S = 0.005
 WAIT_S = 60

@@ -17,7 +17,7 @@ from cube.model.errors import Unavailable
 from cube.model.ids import NodeId
 from cube.model.parsing.addresses import join_address
 from cube.trust.joining.record import RECORD, NodeRecord
-from tests.ports import free_ports
+from tests.support.ports import free_ports
 
 READY_S = 30
 

@@ -25,13 +25,13 @@ from cube.host.accepting import Acceptor
 from cube.model import commands as c
 from cube.model.diagnostics.log_throttle import LogThrottle
 from cube.model.security.trust import TokenRole, secret_hash
-from tests.builders import World
-from tests.descriptors import no_descriptors
 from tests.fakes.clock import FakeClock
 from tests.fakes.cluster import FakeCluster, FakePeers
 from tests.fakes.keys import stored_values
 from tests.fakes.served import SETTINGS, token_desk
-from tests.ports import free_port
+from tests.support.builders import World
+from tests.support.descriptors import no_descriptors
+from tests.support.ports import free_port
 from tests.unit.api.test_api_auth import IDS, SECRET, bearer
 
 HOST = "127.0.0.1"

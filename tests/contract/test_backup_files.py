@@ -15,7 +15,7 @@ from cube.cluster.adapters import backup_files
 from cube.cluster.adapters.backup_files import BackupFiles
 from cube.model.encoding.saved_state import SavedHeader, encode_head, signed
 from cube.model.errors import Unavailable
-from tests.builders import START_MS, World, job_spec
+from tests.support.builders import START_MS, World, job_spec
 
 Encoded = tuple[SavedHeader, list[bytes]]
 CLUSTER = "cluster-1"

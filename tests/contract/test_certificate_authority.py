@@ -27,10 +27,10 @@ from cube.sites.core.acme_interface import (
     OrderRefused,
     Revocation,
 )
-from tests import pebble
 from tests.fakes.authority import FakeAuthority
-from tests.pebble import HOST, Site
-from tests.ports import free_port
+from tests.support import pebble
+from tests.support.pebble import HOST, Site
+from tests.support.ports import free_port
 
 NAME = "shop.example.com"
 

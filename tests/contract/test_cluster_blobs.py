@@ -20,10 +20,10 @@ from cube.model.images.repository import Blob, PushedImage
 from cube.model.lifecycle import NodeStatus
 from cube.ports.blob_parts import Sending
 from cube.ports.blobs import PIECE_BYTES, ClusterBlobs, FoundBlob, Secured
-from tests.builders import TERM
 from tests.contract.blob_cases import BlobContract, noise, pieces
 from tests.fakes.blob_world import GIB, BlobNode, BlobWorld, blob_world
 from tests.fakes.blobs import FakeBlobs
+from tests.support.builders import TERM
 
 
 @pytest.fixture

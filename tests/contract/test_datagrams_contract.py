@@ -14,7 +14,7 @@ from cube.cluster.adapters.udp import UdpDatagrams
 from cube.model.errors import BadPacket, Unavailable
 from cube.ports.datagrams import DATAGRAM_BYTES_MAX, EXCHANGE_BYTES_MAX, Datagrams
 from tests.fakes.memory_net import MemoryNet
-from tests.waiting import until
+from tests.support.waiting import until
 
 DEADLINE_S = 10.0
 LOOPBACK = "127.0.0.1"

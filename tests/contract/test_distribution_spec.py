@@ -17,7 +17,7 @@ from cube.model.images.manifests import OCI_INDEX
 from cube.model.images.repository import digest_of
 from tests.fakes.blobs import FakeBlobs
 from tests.fakes.served import served
-from tests.pushing import Client, Image, image, index, push, push_blob, put_manifest
+from tests.support.pushing import Client, Image, image, index, push, push_blob, put_manifest
 
 NAME, OTHER = "conformance/repo1", "conformance/repo2"
 LAYER = b"a layer of the tests"

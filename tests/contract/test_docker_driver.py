@@ -35,7 +35,7 @@ from tests.contract.docker_rig import (
     with_options,
 )
 from tests.contract.driver_cases import ended, new_task_id, read, text, until, wait_for_output
-from tests.ports import free_port
+from tests.support.ports import free_port
 
 pytestmark = pytest.mark.docker
 

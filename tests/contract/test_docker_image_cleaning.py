@@ -15,12 +15,12 @@ from cube.host.file_disk import FileDisk
 from cube.host.system_clock import SystemClock
 from cube.images.core.image_gc import ImageSettings
 from cube.images.image_gc_loop import ImageGc
-from tests.builders import World
 from tests.contract.docker_rig import DockerRig, shell
 from tests.contract.driver_cases import ended, new_task_id
 from tests.contract.image_cases import asking
 from tests.contract.private_engine import PrivateEngine, private_engine
 from tests.e2e.registry import Registry, registry
+from tests.support.builders import World
 
 DISK_MIB = 64
 CONTENT_BYTES = 6 << 20  # of each image, beside a busybox of 2 MiB

@@ -16,7 +16,7 @@ from cube.model.job import Protocol
 from cube.model.launch import Launch, LaunchNetwork, LaunchPort, RunState
 from tests.contract.docker_rig import DockerRig, run
 from tests.contract.driver_cases import new_task_id, until
-from tests.ports import free_port
+from tests.support.ports import free_port
 
 pytestmark = pytest.mark.docker
 

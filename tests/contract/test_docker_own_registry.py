@@ -25,9 +25,9 @@ from cube.ports.images import ImageStore
 from tests.contract.docker_rig import IMAGE, DockerRig, shell
 from tests.contract.driver_cases import ended, new_task_id, read, text
 from tests.contract.private_engine import private_engine
-from tests.distribution import Distribution, distribution
 from tests.e2e.registry import registry
-from tests.ports import free_ports
+from tests.support.distribution import Distribution, distribution
+from tests.support.ports import free_ports
 
 pytestmark = pytest.mark.docker
 JOBS = "shop/web:1"  # how jobs name the image

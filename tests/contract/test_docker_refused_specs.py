@@ -9,7 +9,7 @@ import docker.errors
 import pytest
 
 from tests.contract.docker_rig import connect
-from tests.engine_refusals import ACCEPTED, REFUSED, REFUSED_AT_START
+from tests.support.engine_refusals import ACCEPTED, REFUSED, REFUSED_AT_START
 
 pytestmark = pytest.mark.docker
 

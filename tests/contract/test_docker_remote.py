@@ -17,8 +17,8 @@ from cube.ports.session import Session
 from tests.contract.docker_rig import OBEYS, WAITS, DockerRig, run, shell
 from tests.contract.driver_cases import new_task_id, read, text, until
 from tests.contract.private_engine import PrivateEngine, private_engine
-from tests.engine_certificates import make_certificates
-from tests.ports import free_port
+from tests.support.engine_certificates import make_certificates
+from tests.support.ports import free_port
 
 pytestmark = [pytest.mark.docker, pytest.mark.root]
 

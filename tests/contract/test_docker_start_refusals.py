@@ -11,7 +11,7 @@ from cube.model.launch import LaunchPort
 from cube.ports.host_ports import PortPublisher
 from tests.contract.docker_rig import IMAGE, DockerRig, run
 from tests.contract.driver_cases import new_task_id
-from tests.ports import free_port
+from tests.support.ports import free_port
 
 pytestmark = pytest.mark.docker
 

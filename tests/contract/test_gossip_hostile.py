@@ -25,8 +25,8 @@ from cube.host.system_clock import SystemClock
 from cube.model.ids import ClusterId, NodeId
 from cube.trust.adapters.gossip_seal import AesSeal
 from tests.fakes.disk import FakeDisk
-from tests.ports import free_port
-from tests.waiting import until
+from tests.support.ports import free_port
+from tests.support.waiting import until
 
 PACKETS = 100_000
 CONNECTIONS = 200  # at the TCP half

@@ -13,7 +13,7 @@ from cube.model import commands as c
 from cube.model.job import Constraint, Operator, Placement
 from cube.scheduler.attributes import attribute
 from cube.scheduler.plan import Scheduler
-from tests.builders import Machine, facts, group, job
+from tests.support.builders import Machine, facts, group, job
 
 
 def test_the_facts_are_there(tmp_path: Path) -> None:

@@ -11,7 +11,7 @@ import pytest
 from cube.model.errors import OutcomeUnknown, Unavailable
 from cube.ports.log import ENTRY_BYTES_MAX, Committed, LogStatus, LogStopped, RaftRole
 from cube.raft import RaftSettings
-from tests.raft_support import (
+from tests.support.raft_support import (
     PROPOSE_MS,
     Cluster,
     FakeCluster,
@@ -19,7 +19,7 @@ from tests.raft_support import (
     SimulatedCluster,
     propose_surely,
 )
-from tests.waiting import until
+from tests.support.waiting import until
 
 
 @pytest.fixture(params=["fake", "simulated", "raft", "raft-tls"])

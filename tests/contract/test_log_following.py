@@ -22,8 +22,8 @@ from cube.raft.feeding import (
 )
 from cube.raft.library import Peer
 from cube.raft.node import RaftNode
-from tests.raft_support import PROPOSE_MS, RealCluster, propose_surely
-from tests.waiting import until
+from tests.support.raft_support import PROPOSE_MS, RealCluster, propose_surely
+from tests.support.waiting import until
 
 
 @pytest.fixture

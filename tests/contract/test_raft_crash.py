@@ -10,7 +10,7 @@ from typing import Any
 import pytest
 
 from tests.raft.members import Processes
-from tests.waiting import until
+from tests.support.waiting import until
 
 
 @pytest.fixture

@@ -22,9 +22,9 @@ from cube.raft.node import RaftNode
 from cube.raft.settings import LEADER_FALLBACK_MS
 from cube.raft.storage.journal import FileJournal
 from cube.raft.transport import wire
-from tests.ports import free_port
-from tests.raft_support import PROPOSE_MS, ListReplica, RealCluster, propose_surely
-from tests.waiting import until
+from tests.support.ports import free_port
+from tests.support.raft_support import PROPOSE_MS, ListReplica, RealCluster, propose_surely
+from tests.support.waiting import until
 
 
 @pytest.fixture

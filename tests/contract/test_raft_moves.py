@@ -7,9 +7,9 @@ from pathlib import Path
 
 import pytest
 
-from tests.ports import free_port
-from tests.raft_support import PROPOSE_MS, RealCluster, propose_surely
-from tests.waiting import until
+from tests.support.ports import free_port
+from tests.support.raft_support import PROPOSE_MS, RealCluster, propose_surely
+from tests.support.waiting import until
 
 
 @pytest.fixture(params=[False, True], ids=["plain", "tls"])

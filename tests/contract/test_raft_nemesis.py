@@ -16,8 +16,8 @@ import pytest
 
 from cube.model.errors import CubeError, OutcomeUnknown, Unavailable
 from cube.raft import PySyncObjLog, RaftSettings
-from tests.raft_support import RealCluster
-from tests.waiting import until
+from tests.support.raft_support import RealCluster
+from tests.support.waiting import until
 
 SECONDS = float(os.environ.get("CUBE_RAFT_NEMESIS_S", "5"))
 SEEDS = [int(seed) for seed in os.environ.get("CUBE_RAFT_NEMESIS_SEED", "1,2").split(",")]

@@ -21,10 +21,10 @@ from cube.raft.transport.links import Link
 from cube.raft.transport.streams import TlsStream
 from cube.raft.transport.transport import STRANGERS_MAX
 from cube.trust.adapters.tls import NodeTls, ca_only_context, unverified_context
-from tests.ports import free_port
-from tests.raft_support import PROPOSE_MS, ListReplica, RealCluster, propose_surely
-from tests.raft_tls import Authority, MemberTls
-from tests.waiting import until
+from tests.support.ports import free_port
+from tests.support.raft_support import PROPOSE_MS, ListReplica, RealCluster, propose_surely
+from tests.support.raft_tls import Authority, MemberTls
+from tests.support.waiting import until
 
 DEADLINE_S = 10.0
 

@@ -16,7 +16,7 @@ from cube.config import Config
 from cube.config.settings import BindSection, ImagesSection
 from tests.fakes.blobs import FakeBlobs
 from tests.fakes.served import served
-from tests.ports import free_port
+from tests.support.ports import free_port
 
 
 def config(port: int, address: str = "127.0.0.1") -> Config:

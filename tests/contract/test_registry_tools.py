@@ -24,8 +24,8 @@ from cube.model.images.manifests import OCI_INDEX
 from cube.model.security.trust import TokenRole
 from tests.fakes.blobs import FakeBlobs
 from tests.fakes.served import Served, served
-from tests.ports import free_port
-from tests.pushing import Image, image, index
+from tests.support.ports import free_port
+from tests.support.pushing import Image, image, index
 from tests.unit.api.passing import create_token, passed_on_access
 from tests.unit.api.test_api_auth import IDS, bearer
 

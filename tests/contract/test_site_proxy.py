@@ -23,7 +23,7 @@ from cube.model.network.ingress import DIRECTORY
 from cube.sites.adapters.caddy import CaddyProxy
 from cube.sites.adapters.site_certificates import X509SiteCertificates
 from cube.sites.core.proxy_config import Site, document
-from tests.ports import free_ports
+from tests.support.ports import free_ports
 
 SITE = Site("shop.org", "", "shop", "web", ("127.0.0.1:9",))
 CERTIFICATE = X509SiteCertificates().make(b"k" * 32, "shop.org", 1_800_000_000_000)

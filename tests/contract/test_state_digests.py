@@ -10,9 +10,9 @@ from cube.model.encoding.codec import encode_command
 from cube.model.ids import ClusterId, CommandId, NodeId
 from cube.raft import PySyncObjLog, RaftSettings
 from cube.statemachine.snapshot import digest
-from tests.builders import facts
-from tests.raft_support import PROPOSE_MS, RealCluster
-from tests.waiting import until
+from tests.support.builders import facts
+from tests.support.raft_support import PROPOSE_MS, RealCluster
+from tests.support.waiting import until
 
 EVERY = 10
 

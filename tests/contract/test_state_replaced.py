@@ -15,7 +15,7 @@ from cube.raft.storage.snapshots import read_snapshot
 from cube.statemachine import snapshot
 from cube.statemachine.divergence import KEPT_FILE
 from tests.contract.test_agent_addresses import READY_S, running
-from tests.waiting import until
+from tests.support.waiting import until
 
 EVERY = 50
 

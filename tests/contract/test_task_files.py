@@ -16,7 +16,7 @@ from cube.model.errors import DriverFailed
 from cube.model.ids import ClusterId, NodeId, TaskId
 from cube.model.launch import Launch, LaunchFile, LaunchValue
 from cube.model.storage.stored_values import StoredKind, StoredRef
-from tests.descriptors import no_descriptors
+from tests.support.descriptors import no_descriptors
 
 NODE = NodeId("node-1")
 TASK = TaskId("task-1")

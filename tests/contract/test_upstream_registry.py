@@ -13,8 +13,8 @@ from aiohttp import web
 from cube.images.adapters.upstream_registry import UpstreamRegistries
 from cube.model.errors import Unavailable
 from cube.model.images.manifests import MANIFEST_BYTES_MAX
-from tests.distribution import distribution
 from tests.e2e.registry import registry
+from tests.support.distribution import distribution
 
 APP = "registry.test/me/app"
 

@@ -16,9 +16,9 @@ from cube.model.lifecycle import Desired, Health, NodeStatus, TaskState
 from cube.model.resources import Resources
 from cube.model.task import Task
 from cube.scheduler.why import explain as why
-from tests.builders import node_facts
 from tests.fakes.cluster import FakeCluster
 from tests.fakes.scheduler_cluster import Cluster
+from tests.support.builders import node_facts
 
 GIB = 1 << 30
 FAILS = "fails"  # as a command: exits with 1

@@ -17,10 +17,10 @@ from cube.model.errors import Unavailable
 from cube.model.launch import LogChunk
 from cube.model.lifecycle import Health, TaskState
 from cube.model.security.trust import ApiToken, TokenRole, format_api_token, secret_hash
-from tests.builders import START_MS
 from tests.dashboard import sample
 from tests.dashboard.browser import Eyes, eyes
 from tests.fakes.served import Served, served
+from tests.support.builders import START_MS
 
 pytestmark = [pytest.mark.root]
 MARKUP = '<img src=x onerror="document.title=1">'

@@ -17,11 +17,11 @@ from cube.model.launch import LogChunk
 from cube.model.lifecycle import Health, TaskState
 from cube.model.security.trust import ApiToken, TokenRole, format_api_token, secret_hash
 from cube.model.task import Task
-from tests.builders import START_MS
 from tests.dashboard import sample
 from tests.dashboard.browser import Eyes, eyes
 from tests.dashboard.test_dashboard import headline, node_for
-from tests.waiting import until
+from tests.support.builders import START_MS
+from tests.support.waiting import until
 
 pytestmark = [pytest.mark.root]
 # As if somebody opened another tab, or came back: the page does not wait for its next round.

@@ -13,10 +13,10 @@ from cube.model import commands as c
 from cube.model.cluster import ClusterState
 from cube.model.encoding import codec
 from cube.statemachine.apply import apply
-from tests.builders import World
 from tests.dashboard.browser import eyes
 from tests.fakes.served import served
 from tests.releases import recording
+from tests.support.builders import World
 
 pytestmark = [pytest.mark.root]
 LOG = next(Path(recording.__file__).parent.glob("*.log.xz"))

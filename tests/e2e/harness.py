@@ -21,7 +21,7 @@ from typing import Any, TypeVar
 from cube.agent.offline.cleanup import end_tasks_now
 from cube.config import load
 from cube.model.errors import CubeError
-from tests.ports import free_ports, task_port_range
+from tests.support.ports import free_ports, task_port_range
 
 ROOT = Path(__file__).resolve().parents[2]
 EXAMPLES = ROOT / "cube" / "examples"

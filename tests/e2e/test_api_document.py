@@ -14,7 +14,7 @@ import pytest
 
 from tests.e2e import fuzz
 from tests.e2e.harness import ROOT
-from tests.examples import examples
+from tests.support.examples import examples
 
 PAGE = (ROOT / "docs" / "api.md").read_text()
 SHELL_S = 180.0  # the machine may be busy

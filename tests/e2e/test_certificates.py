@@ -12,7 +12,7 @@ import pytest
 
 from cube.sites.adapters.acme.authority import MODULE
 from tests.e2e.harness import TestCluster, wait_for
-from tests.pebble import Pebble, Site, is_there
+from tests.support.pebble import Pebble, Site, is_there
 
 pytestmark = [pytest.mark.e2e, pytest.mark.root]  # port 80, and names of its own
 

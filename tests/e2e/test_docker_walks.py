@@ -14,7 +14,7 @@ import pytest
 from tests.contract.docker_rig import engine_for_tests
 from tests.e2e.harness import EXAMPLES, Json, Node, TestCluster, answer_of, curl, same, wait_for
 from tests.e2e.registry import registry
-from tests.ports import free_port
+from tests.support.ports import free_port
 
 pytestmark = [pytest.mark.e2e, pytest.mark.docker]
 

@@ -19,7 +19,7 @@ import pytest
 import yaml
 
 from tests.e2e.harness import ROOT, Json, Node, TestCluster, wait_for
-from tests.ports import free_ports
+from tests.support.ports import free_ports
 
 MONITORING = ROOT / "docs" / "monitoring"
 RULES: list[Json] = yaml.safe_load((MONITORING / "alerts.yml").read_text())["groups"][0]["rules"]

@@ -7,7 +7,7 @@ import shutil
 import pytest
 
 from tests.e2e.harness import Node, TestCluster, wait_for
-from tests.ports import free_ports
+from tests.support.ports import free_ports
 
 pytestmark = pytest.mark.e2e
 

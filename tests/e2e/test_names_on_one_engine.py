@@ -9,7 +9,7 @@ import pytest
 
 from tests.e2e.harness import Json, TestCluster, answer_of, same, wait_for
 from tests.e2e.test_docker_walks import docker_ready, is_running
-from tests.ports import free_port
+from tests.support.ports import free_port
 
 pytestmark = [pytest.mark.e2e, pytest.mark.docker]
 

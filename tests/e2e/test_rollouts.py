@@ -24,7 +24,7 @@ from tests.e2e.rollouts import (
     service,
     submit,
 )
-from tests.ports import free_port
+from tests.support.ports import free_port
 
 pytestmark = [pytest.mark.e2e, pytest.mark.docker]
 

@@ -13,7 +13,7 @@ from pathlib import Path
 import pytest
 
 from tests.e2e.harness import ROOT, WAIT_S, TestCluster, wait_for
-from tests.ports import free_ports
+from tests.support.ports import free_ports
 
 # The log's thread stands still from the signal on.
 FREEZING = """

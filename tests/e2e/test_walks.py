@@ -20,7 +20,7 @@ from tests.e2e.harness import (
     same,
     wait_for,
 )
-from tests.ports import free_ports
+from tests.support.ports import free_ports
 
 pytestmark = pytest.mark.e2e
 

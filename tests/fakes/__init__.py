@@ -1,16 +1,16 @@
 """What tests use instead of the real thing. There is one for each thing: use it before you write another.
-tests/builders.py makes the jobs, groups and nodes to put into it.
+tests/support/builders.py makes the jobs, groups and nodes to put into it.
 
 To test                                     take
 -------                                     ----
-what a command does to the state            Machine                     tests/builders.py
+what a command does to the state            Machine                     tests/support/builders.py
 what the scheduler plans                    Cluster                     scheduler_cluster.py
 cron jobs                                   Crontab, a Cluster          cron_cluster.py
 the network between tasks, sites            MeshCluster, a Machine      mesh_cluster.py
 the API                                     served(), over any Machine  served.py
-a command of the command line               cube(), cube_alone()        tests/command_line.py
+a command of the command line               cube(), cube_alone()        tests/support/command_line.py
     without an API                          FakeClient                  client.py
-a service that reads or follows the state   Machine                     tests/builders.py
+a service that reads or follows the state   Machine                     tests/support/builders.py
 a service that changes it, too              FakeCluster                 cluster.py
 the leader's loops, voters, proposals       LogNode, Leader             log_node.py
 how a node runs its tasks                   World                       worker_world.py
@@ -39,5 +39,5 @@ who issues their certificates               FakeAuthority               authorit
 a registry of others                        ImageRegistry               image_registry.py
 a clock that is moved by hand               FakeClock                   clock.py
     the module `time`                       FakeTime                    clock.py
-    an event loop that waits in no time     run_virtual(), VirtualClock tests/virtual_time.py
+    an event loop that waits in no time     run_virtual(), VirtualClock tests/support/virtual_time.py
 """

@@ -19,10 +19,10 @@ from cube.model import commands as c
 from cube.model.diagnostics.node_gc import DiskRoom
 from cube.model.images.repository import Blob, PushedImage
 from cube.model.lifecycle import NodeStatus
-from tests.builders import TERM, World, node_facts
 from tests.contract.blob_cases import digest_of, pieces, read
 from tests.fakes.clock import FakeClock
 from tests.fakes.served import served
+from tests.support.builders import TERM, World, node_facts
 
 GIB = 1 << 30
 

@@ -1,8 +1,8 @@
-"""Clocks that stand until they are moved. In a virtual event loop take tests/virtual_time.py's."""
+"""Clocks that stand until they are moved. In a virtual event loop take tests/support/virtual_time.py's."""
 
 from __future__ import annotations
 
-from tests.builders import START_MS
+from tests.support.builders import START_MS
 
 
 class FakeClock:

@@ -39,8 +39,8 @@ from cube.ports.log import LogStatus, Progress, RaftRole, Voter
 from cube.ports.session import Session
 from cube.ports.trust import EnrolGrant, EnrolRefusal, EnrolRequest, RefusalCode
 from cube.statemachine.divergence import Judged, StateDigest
-from tests.builders import START_MS, Machine
 from tests.fakes.sessions import FakeSession
+from tests.support.builders import START_MS, Machine
 
 
 class FakeNodeGc:

@@ -7,8 +7,8 @@ from typing import Any
 from cube.model.cluster import Job
 from cube.model.cron_runs import Run
 from cube.model.job import CronSpec, JobSpec, JobType, Overlap
-from tests.builders import START_MS, job
 from tests.fakes.scheduler_cluster import Cluster, one
+from tests.support.builders import START_MS, job
 
 MINUTE_MS = 60_000
 HOUR_MS = 60 * MINUTE_MS

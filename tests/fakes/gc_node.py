@@ -12,11 +12,11 @@ from cube.model.launch import Launch
 from cube.ports.clock import Clock
 from cube.worker.node_gc import GarbageCollector
 from cube.worker.output_gc import OutputGc
-from tests.builders import World, node_facts
 from tests.fakes.clock import FakeClock
 from tests.fakes.disk import FakeDisk
 from tests.fakes.driver import FakeDriver, FakeHost
 from tests.fakes.images import SIZE_BYTES
+from tests.support.builders import World, node_facts
 
 CLUSTER = ClusterId("cluster-1")
 N1 = node_facts("n1", 1).id

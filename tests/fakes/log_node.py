@@ -14,9 +14,9 @@ from cube.model.lifecycle import GossipStatus
 from cube.ports.cluster import Proposed
 from cube.ports.log import LogStatus
 from cube.scheduler.liveness import Liveness
-from tests.builders import facts, group, job
 from tests.fakes.log import FakeLog, FakeLogCluster
-from tests.virtual_time import VirtualClock
+from tests.support.builders import facts, group, job
+from tests.support.virtual_time import VirtualClock
 
 
 class LogNode:

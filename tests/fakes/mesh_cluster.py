@@ -13,7 +13,7 @@ from cube.model.resources import Resources
 from cube.model.task import Task
 from cube.network.core.plan import plan
 from cube.network.core.values import NodeNetwork, Service
-from tests.builders import GIB, Machine, facts, group
+from tests.support.builders import GIB, Machine, facts, group
 
 RANGE = RANGES[0]
 ON = NetworkSettings(enabled=True, range=RANGE)

@@ -15,8 +15,8 @@ from cube.model.job import Protocol
 from cube.model.network.addressing import Mesh, MeshKind, NetworkSettings
 from cube.network.core.values import Endpoint, NodeNetwork
 from cube.network.network_loop import NetworkLoop
-from tests.builders import Machine, facts, job
 from tests.fakes.mesh_cluster import ON, MeshCluster, container
+from tests.support.builders import Machine, facts, job
 
 
 class FakeNetwork:

@@ -24,10 +24,10 @@ from cube.trust.ca_rotation import CaRotations, to_be_given_the_key
 from cube.trust.joining.keyring import Keyring, first_gossip_key, rotation_step
 from cube.trust.joining.token_issuer import KeyringTokenIssuer
 from cube.trust.stored_values import StoredValues
-from tests.builders import START_MS, facts
 from tests.fakes.clock import FakeClock
 from tests.fakes.disk import FakeDisk
-from tests.invariants import violations
+from tests.support.builders import START_MS, facts
+from tests.support.invariants import violations
 
 OLD_KEY, OLD_CA = b"0" * 32, "old ca\n"
 NAMES = ("a", "b", "c")

@@ -17,8 +17,8 @@ from cube.model.outcome import PlanApplied
 from cube.model.task import Task
 from cube.scheduler.plan import Scheduler
 from cube.scheduler.plan_draft import Plan
-from tests.builders import Machine, group, job
-from tests.invariants import violations
+from tests.support.builders import Machine, group, job
+from tests.support.invariants import violations
 
 
 class Cluster(Machine):

@@ -22,11 +22,11 @@ from cube.ports.blobs import ClusterBlobs
 from cube.trust.adapters.authority import X509Certificates
 from cube.trust.adapters.envelope import seal_envelope
 from cube.trust.joining.token_issuer import KeyringTokenIssuer
-from tests.builders import Machine, World
 from tests.fakes.clock import FakeClock
 from tests.fakes.cluster import FakeCluster, FakeLocalTasks, FakeNodeGc, FakePeers
 from tests.fakes.document import FAULTS, check_answer
 from tests.fakes.keys import keyring, stored_values
+from tests.support.builders import Machine, World
 
 SETTINGS = ApiSettings(
     body_timeout_ms=500,

@@ -22,12 +22,12 @@ from cube.worker.core.machine import Worker
 from cube.worker.core.settings import WorkerSettings
 from cube.worker.launch_networks import LaunchNetworks
 from cube.worker.worker_loop import WorkerLoop
-from tests import builders
 from tests.fakes.driver import FakeDriver, FakeHost
 from tests.fakes.keys import stored_values
 from tests.fakes.network import FakePorts
 from tests.fakes.scheduler_cluster import Cluster
-from tests.virtual_time import VirtualClock, run_virtual
+from tests.support import builders
+from tests.support.virtual_time import VirtualClock, run_virtual
 
 CLUSTER = ClusterId("cluster-1")
 NODE = NodeId("id-a")

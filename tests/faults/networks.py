@@ -18,7 +18,7 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import Protocol
 
-from tests.ports import free_ports
+from tests.support.ports import free_ports
 
 _CLONE_NEWNET = 0x40000000
 _NAMESPACES = Path("/run/netns")

@@ -14,7 +14,7 @@ from tests.faults.cluster import Agent
 from tests.faults.engines import HostsWithEngines
 from tests.faults.networked import Networked, networked
 from tests.faults.test_sites import HOST, IMAGE, JOB, import_proxy
-from tests.pebble import Pebble, is_there
+from tests.support.pebble import Pebble, is_there
 
 pytestmark = [pytest.mark.e2e, pytest.mark.root, pytest.mark.docker]
 OUTSIDE = "10.99.0.250"

@@ -16,10 +16,10 @@ from cube.model.ids import ClusterId, NodeId
 from cube.model.lifecycle import NodeStatus
 from cube.model.outcome import Done, Rejected, RejectReason
 from cube.ports.log import Log
-from tests.builders import facts
 from tests.contract.test_raft_faults import Cut, node_of
-from tests.raft_support import RealCluster
-from tests.waiting import until
+from tests.support.builders import facts
+from tests.support.raft_support import RealCluster
+from tests.support.waiting import until
 
 WRITE_MS = 15_000
 OLD = 0  # the member that leads at first

@@ -9,7 +9,6 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from tests.examples import examples
 from tests.faults.lincheck import (
     Action,
     Operation,
@@ -22,6 +21,7 @@ from tests.faults.lincheck import (
     check,
     check_key,
 )
+from tests.support.examples import examples
 
 ABSENT = Register()
 

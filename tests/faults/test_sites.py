@@ -21,7 +21,7 @@ import pytest
 from cube.model.network.ingress import INGRESS_JOB
 from tests.faults.cluster import Agent
 from tests.faults.networked import Networked, networked
-from tests.site_certificates import signed
+from tests.support.site_certificates import signed
 
 pytestmark = [pytest.mark.e2e, pytest.mark.root, pytest.mark.docker]
 HOST = "shop.example.com"

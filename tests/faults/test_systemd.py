@@ -8,7 +8,7 @@ import shutil
 
 import pytest
 
-from tests.systemd_host import CUBE, SystemdHost, systemd_hosts, until
+from tests.support.systemd_host import CUBE, SystemdHost, systemd_hosts, until
 
 pytestmark = [
     pytest.mark.e2e,

@@ -38,7 +38,7 @@ from cube.model.security.trust import GossipKey, RevokeTokens, TokenRecord, Toke
 from cube.model.storage.stored_values import StoredKind
 from cube.model.storage.volumes import RelocateVolume
 from cube.statemachine.apply import apply
-from tests.builders import facts, group, job
+from tests.support.builders import facts, group, job
 
 NAMES = st.sampled_from(["a", "b", "c"])  # c is a cron job
 GROUPS = st.sampled_from(["g", "h", "nope"])

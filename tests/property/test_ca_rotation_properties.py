@@ -13,8 +13,8 @@ from cube.model.security.trust import GossipKey, key_id
 from cube.model.storage.stored_values import StoredKind, StoredRef
 from cube.statemachine.handlers.rotation import objection
 from cube.trust.adapters.envelope import open_envelope
-from tests.examples import examples
 from tests.fakes.rotation_world import NAMES, OLD_CA, OLD_KEY, World, opens
+from tests.support.examples import examples
 
 ROUNDS_MAX = 60  # a rotation has three phases, a gossip key in two steps, and a lost key once
 NODES = st.sampled_from(NAMES)

@@ -17,7 +17,7 @@ from cube.jobfile.read import parse_toml, parse_tree
 from cube.jobfile.render import render
 from cube.jobfile.toml import job_toml
 from cube.model.errors import BadConfig
-from tests.examples import examples
+from tests.support.examples import examples
 
 FILES = sorted((Path(__file__).parents[1] / "unit" / "compose" / "files").glob("*.yaml"))
 TREES: list[Any] = [yaml_tree(path.read_bytes()) for path in FILES]

@@ -10,10 +10,10 @@ from cube.model.cron_runs import DUE_COUNTED_MAX, RUNS_ACTIVE_MAX
 from cube.model.job import Overlap
 from cube.model.outcome import PlanApplied
 from cube.scheduler.plan import Scheduler
-from tests.builders import START_MS
-from tests.examples import examples
 from tests.fakes.cron_cluster import Crontab, nightly
-from tests.invariants import violations
+from tests.support.builders import START_MS
+from tests.support.examples import examples
+from tests.support.invariants import violations
 
 MINUTE_MS = 60_000
 PERIODS = (1, 5, 15)  # minutes

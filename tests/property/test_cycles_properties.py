@@ -12,8 +12,8 @@ from cube.model import commands as c
 from cube.model.cluster import ClusterState
 from cube.model.job import JobSpec
 from cube.model.outcome import Rejected
-from tests.builders import Machine, group, job
-from tests.examples import examples
+from tests.support.builders import Machine, group, job
+from tests.support.examples import examples
 
 JOBS = ["a", "b", "c", "d"]
 GROUPS = ["x", "y"]

@@ -41,9 +41,9 @@ from cube.model.task import Task
 from cube.scheduler.plan import Scheduler
 from cube.scheduler.restart import completed_by_itself
 from cube.scheduler.why.explain import explain
-from tests.builders import Machine, facts, group, job
-from tests.examples import examples
-from tests.invariants import violations
+from tests.support.builders import Machine, facts, group, job
+from tests.support.examples import examples
+from tests.support.invariants import violations
 
 MIB = 1 << 20
 PORTS: list[dict[str, PortSpec]] = [

@@ -26,7 +26,7 @@ from cube.gossip.settings import GossipSettings
 from cube.gossip.swim import Swim
 from cube.model.errors import BadPacket
 from cube.model.ids import NodeId
-from tests.examples import examples
+from tests.support.examples import examples
 
 NAMES = [NodeId(name) for name in ("me", "a", "b", "c", "d")]
 names = st.sampled_from(NAMES)

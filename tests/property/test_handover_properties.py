@@ -12,9 +12,9 @@ from cube.model import commands as c
 from cube.model.job import GroupSpec, JobType, MountSpec, MountType, UpdateOrder, UpdatePolicy
 from cube.model.storage.volumes import written_by
 from cube.model.task import Task
-from tests.builders import group, job
-from tests.examples import examples
 from tests.fakes.scheduler_cluster import Cluster
+from tests.support.builders import group, job
+from tests.support.examples import examples
 
 SOURCES = (
     MountSpec(MountType.VOLUME, "/a", "data"),

@@ -30,7 +30,7 @@ from cube.model.job import (
     RestartCondition,
     UpdateOrder,
 )
-from tests.examples import examples
+from tests.support.examples import examples
 
 NAMES = st.from_regex(r"[a-z0-9]([a-z0-9-]{0,8}[a-z0-9])?", fullmatch=True)
 LINES = st.text(st.characters(exclude_categories=["Cc", "Cs", "Zl", "Zp"]), max_size=12)

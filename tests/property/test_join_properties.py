@@ -14,9 +14,9 @@ from cube.ports.cluster import BootstrapView, JoinGrant, JoinRequest
 from cube.trust.joining.bootstrap import Create, JoinThrough, Vouch, bootstrap_step
 from cube.trust.joining.join import Joiner
 from cube.trust.joining.record import NodeRecord, Records
-from tests.examples import examples
 from tests.fakes.disk import FakeDisk
 from tests.fakes.remote import FakeRemote
+from tests.support.examples import examples
 
 Step = tuple[str, int, int]  # what happens, to which node, with which other
 

@@ -23,9 +23,9 @@ from cube.network.core.names import Forward, NameTable, answer, failed
 from cube.network.core.plan import Planner, plan
 from cube.network.core.values import Endpoint, NodeNetwork, slots
 from cube.statemachine.snapshot import dump, load
-from tests.builders import group, job
-from tests.examples import examples
 from tests.fakes.mesh_cluster import MeshCluster, container, mesh_facts
+from tests.support.builders import group, job
+from tests.support.examples import examples
 
 PORT, PUBLISHED, UNNAMED = 80, 8080, 99
 SQL = PortSpec(target=PORT)

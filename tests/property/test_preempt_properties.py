@@ -18,9 +18,9 @@ from cube.model.task import Task
 from cube.scheduler.placement.preempt import DELTA, VICTIMS_MAX, Preemption
 from cube.scheduler.plan import Scheduler
 from cube.scheduler.work import PlacementRequest
-from tests.builders import Machine, facts, group, job
-from tests.examples import examples
-from tests.invariants import violations
+from tests.support.builders import Machine, facts, group, job
+from tests.support.examples import examples
+from tests.support.invariants import violations
 
 sizes = st.builds(
     lambda cpu, memory: Resources(cpu, memory << 20, 0),

@@ -13,8 +13,8 @@ from cube.model.cluster import ClusterState
 from cube.scheduler.reconcile import reconcile
 from cube.scheduler.why.explain import explain
 from cube.scheduler.why.suggest import candidates
-from tests.examples import examples
 from tests.property.test_dry_run_properties import World, some_job, some_past
+from tests.support.examples import examples
 
 
 def check(state: ClusterState, now_ms: int, name: str) -> int:

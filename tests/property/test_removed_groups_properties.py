@@ -11,9 +11,9 @@ from cube.model.deployment import DeploymentStatus
 from cube.model.job import CheckSpec, CheckType, GroupSpec, UpdateOrder, UpdatePolicy
 from cube.model.lifecycle import Desired, TaskState
 from cube.model.task import Task
-from tests.builders import group, job
-from tests.examples import examples
 from tests.fakes.scheduler_cluster import Cluster
+from tests.support.builders import group, job
+from tests.support.examples import examples
 
 CHECKS = (CheckSpec("up", CheckType.EXEC, command=("true",)),)
 updates = st.builds(

@@ -31,9 +31,9 @@ from cube.scheduler.misplaced import WellPlaced
 from cube.scheduler.precheck import draining_nodes, quick_look
 from cube.scheduler.reconcile import reconcile
 from cube.scheduler.work import JobWork
-from tests.builders import group
-from tests.examples import examples
 from tests.fakes.scheduler_cluster import Cluster, web
+from tests.support.builders import group
+from tests.support.examples import examples
 
 NODES = ("a", "b", "c", "d")
 ROLLING = frozenset({"update", "drain", "not_eligible"})

@@ -45,10 +45,10 @@ from cube.scheduler.plan_draft import PLAN_BYTES_MAX, PLANNED_MAX, Plan
 from cube.scheduler.reconcile import reconcile
 from cube.scheduler.why.explain import explain
 from cube.scheduler.work import PlacementRequest
-from tests.builders import Machine, facts, group, job
-from tests.examples import examples
-from tests.invariants import overcommitted, violations
-from tests.naive_placement import NaiveCluster
+from tests.support.builders import Machine, facts, group, job
+from tests.support.examples import examples
+from tests.support.invariants import overcommitted, violations
+from tests.support.naive_placement import NaiveCluster
 
 MIB = 1 << 20
 NODES = [f"n{i}" for i in range(7)]
@@ -425,7 +425,7 @@ from cube.model import codec
 from cube.model import commands as c
 from cube.model.job import Affinity, JobType, Placement, PortSpec
 from cube.scheduler.plan import Scheduler
-from tests.builders import Machine, facts, group, job
+from tests.support.builders import Machine, facts, group, job
 machine = Machine()
 for i in range(40):
     machine.do(c.RegisterNode(facts(f"n{i}", labels={"zone": str(i % 3)})))

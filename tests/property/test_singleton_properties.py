@@ -29,8 +29,8 @@ from cube.worker.core import instructions as do
 from cube.worker.core.machine import Worker
 from cube.worker.core.settings import WorkerSettings
 from cube.worker.worker_loop import wanted_of
-from tests import builders
-from tests.examples import examples
+from tests.support import builders
+from tests.support.examples import examples
 
 NAMES = ("a", "b", "c")
 TICK_MS = 250

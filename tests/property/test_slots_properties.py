@@ -8,8 +8,8 @@ from cube.api.slots import SlotsOfJobs, slots_of_job
 from cube.model import commands as c
 from cube.model.cluster import ClusterState
 from cube.statemachine.apply import apply
-from tests.examples import examples
 from tests.property.histories import histories
+from tests.support.examples import examples
 
 
 @settings(max_examples=examples(100), deadline=None)

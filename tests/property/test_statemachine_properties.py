@@ -19,9 +19,9 @@ from cube.model.outcome import Rejected, RejectReason
 from cube.statemachine.apply import apply
 from cube.statemachine.content import content_digest
 from cube.statemachine.snapshot import digest, dump, load
-from tests.examples import examples
-from tests.invariants import overcommitted, violations
 from tests.property.histories import histories
+from tests.support.examples import examples
+from tests.support.invariants import overcommitted, violations
 
 
 def run(entries: list[c.Entry], state: ClusterState | None = None) -> ClusterState:
@@ -111,7 +111,7 @@ def test_the_same_key_with_another_body_is_refused() -> None:
 
 
 DIGEST_PROGRAM = """
-from tests.builders import Machine, job, group, facts
+from tests.support.builders import Machine, job, group, facts
 from cube.model import commands as c
 from cube.statemachine.content import content_digest
 from cube.statemachine.snapshot import digest

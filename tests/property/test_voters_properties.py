@@ -22,7 +22,7 @@ from cube.cluster.core.voter_selection import (
     may_remove,
     target,
 )
-from tests.examples import examples
+from tests.support.examples import examples
 
 GRACE_MS = 10_000
 STEPS_MAX = 60  # far more than any change of the voters needs

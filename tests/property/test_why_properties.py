@@ -15,8 +15,8 @@ from cube.model.job import CheckSpec, CheckType, ReschedulePolicy, UpdatePolicy
 from cube.model.lifecycle import Health, NodeStatus, TaskState
 from cube.model.task import Task
 from cube.scheduler.why.explain import explain
-from tests.examples import examples
 from tests.fakes.scheduler_cluster import Cluster, web
+from tests.support.examples import examples
 
 CAUSE = "check c: GET :8000/healthz → 404"
 CHECKS = (CheckSpec("c", CheckType.HTTP, port="http", path="/healthz"),)

@@ -35,8 +35,8 @@ from cube.worker.core.local_task import Phase
 from cube.worker.core.machine import Worker
 from cube.worker.core.settings import WorkerSettings
 from cube.worker.worker_loop import wanted_of
-from tests import builders
-from tests.examples import examples
+from tests.support import builders
+from tests.support.examples import examples
 
 NODE = NodeId("id-a")
 TASKS_MAX = 4

@@ -17,7 +17,7 @@ from cube.model.ids import ClusterId
 from cube.raft.commands import NO_OP, encode_members, stamped, unstamped
 from cube.raft.transport import wire
 from cube.trust.adapters.tls import NodeTls, ca_only_context
-from tests.raft_tls import Authority
+from tests.support.raft_tls import Authority
 
 AT_ONCE = 40
 # More than a member keeps of strangers, so that some have to make way.

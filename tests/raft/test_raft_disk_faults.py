@@ -21,8 +21,8 @@ from cube.raft.storage import journal as journal_module
 from cube.raft.storage import snapshots
 from tests.raft.disks import Disk, directory_for_disks, why_unavailable
 from tests.raft.members import Processes
-from tests.raft_support import PROPOSE_MS, RealCluster, propose_surely
-from tests.waiting import until
+from tests.support.raft_support import PROPOSE_MS, RealCluster, propose_surely
+from tests.support.waiting import until
 
 
 @pytest.fixture

@@ -20,7 +20,7 @@ from cube.raft.storage.journal import FileJournal
 from cube.raft.storage.snapshots import SnapshotHeader
 from tests.raft.test_raft_findings import OTHER, SELF, STOCK_IS_RED, THIRD
 from tests.raft.test_raft_rules import stock_with_journal
-from tests.raft_support import ListReplica
+from tests.support.raft_support import ListReplica
 
 BOTH = [pytest.param("stock", marks=STOCK_IS_RED), "ours"]
 

@@ -26,7 +26,7 @@ from cube.raft.membership import Change
 from cube.raft.node import RaftNode
 from cube.raft.replication import EntriesLost
 from cube.raft.settings import RaftSettings
-from tests.raft_support import ListReplica
+from tests.support.raft_support import ListReplica
 
 SELF, OTHER, THIRD = "127.0.0.1:11", "127.0.0.1:12", "127.0.0.1:13"
 STOCK_IS_RED = pytest.mark.xfail(strict=True, reason="pysyncobj 0.3.17 has this fault")

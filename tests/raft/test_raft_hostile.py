@@ -17,7 +17,7 @@ import pytest
 
 from tests.raft.hostile import Attack
 from tests.raft.members import Processes
-from tests.raft_tls import Authority
+from tests.support.raft_tls import Authority
 
 COUNT = int(os.environ.get("CUBE_RAFT_HOSTILE", "500"))
 WARM_UP = 110

@@ -11,8 +11,8 @@ from cube.ports.log import RaftRole
 from cube.raft import election
 from cube.raft.offline import Order, give_order, read_contents
 from cube.raft.replication import EntriesLost
-from tests.raft_support import PROPOSE_MS, RealCluster, propose_surely
-from tests.waiting import until
+from tests.support.raft_support import PROPOSE_MS, RealCluster, propose_surely
+from tests.support.waiting import until
 
 
 async def found_and_recover(cluster: RealCluster) -> None:

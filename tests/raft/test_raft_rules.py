@@ -42,7 +42,7 @@ from tests.raft.test_raft_findings import (
     bench,
     ours,
 )
-from tests.raft_support import ListReplica
+from tests.support.raft_support import ListReplica
 
 __all__ = ["bench", "ours"]  # fixtures
 

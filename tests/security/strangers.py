@@ -16,10 +16,10 @@ from cube.api.routes import ROUTES
 from cube.model.ids import ClusterId
 from cube.trust.adapters.authority import make_ca, make_key
 from tests.e2e.harness import ROOT, Node, wait_for
-from tests.ports import free_port
 from tests.security.rig import ASK_S, FILES_MAX, Target, opened
 from tests.security.rights import RIGHTS
 from tests.security.table import attack
+from tests.support.ports import free_port
 
 RANK = {"open": 0, "viewer": 1, "deployer": 2, "operator": 3}
 NOBODY = ("", "expired", "removed", "wrong secret", "another's secret")

@@ -7,9 +7,9 @@ import subprocess
 import sys
 
 from tests.e2e.harness import ROOT, Node, wait_for
-from tests.ports import free_ports
 from tests.security.rig import PYTHON, Target
 from tests.security.table import attack
+from tests.support.ports import free_ports
 
 FILES = 20_000
 

@@ -38,12 +38,12 @@ from cube.trust.joining.keyring import Keyring
 from cube.trust.joining.record import NodeRecord, Records
 from cube.trust.stored_values import StoredValues
 from cube.worker.launch_networks import LaunchNetworks
-from tests.builders import facts
 from tests.simulation.api import Served
 from tests.simulation.host import CLUSTER, Host
 from tests.simulation.log import RaftLog
 from tests.simulation.network import Datagrams, Network
 from tests.simulation.peers import Asked, Peers
+from tests.support.builders import facts
 
 RESTART_GRACE_MS = 60_000
 

@@ -13,11 +13,11 @@ from cube.model.ids import ClusterId, NodeId, TaskId
 from cube.model.job import Protocol
 from cube.model.launch import Launch, LaunchLease, RunState
 from cube.ports.prober import Probed
-from tests.builders import START_MS
 from tests.fakes.disk import FakeDisk
 from tests.fakes.driver import FakeAttempt, FakeDriver, FakeHost
 from tests.simulation.journal import Stored
 from tests.simulation.time import ProcessLoop, Time
+from tests.support.builders import START_MS
 
 CLUSTER = ClusterId("cluster")
 

@@ -21,7 +21,7 @@ from cube.model.job import (
     UpdateOrder,
     UpdatePolicy,
 )
-from tests.builders import group, job
+from tests.support.builders import group, job
 
 TASKS_MAX = 4  # of a group
 PORT = 8080  # on one host there is room for one

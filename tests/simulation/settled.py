@@ -9,11 +9,11 @@ from cube.model.cluster import Job
 from cube.model.job import JobSpec, JobType
 from cube.model.lifecycle import NodeStatus, TaskState
 from cube.statemachine.content import content_digest
-from tests.builders import START_MS
-from tests.invariants import violations
 from tests.simulation.cluster import Cluster
 from tests.simulation.schedules import forgotten
 from tests.simulation.users import User
+from tests.support.builders import START_MS
+from tests.support.invariants import violations
 
 RUN_MS_MAX = 180_000  # of a cron job: with all that it does, and a few tries
 

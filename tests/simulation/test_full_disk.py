@@ -14,11 +14,11 @@ from typing import Any, TypeVar
 from cube.model.job import DriverName, OnPartition
 from cube.model.lifecycle import NodeStatus
 from cube.scheduler.liveness import HEARD_BY_GOSSIP_ONLY_MS
-from tests.builders import group, job
 from tests.simulation.cluster import Cluster
 from tests.simulation.host import Host
 from tests.simulation.scenario import form
 from tests.simulation.users import User
+from tests.support.builders import group, job
 
 T = TypeVar("T")
 Story = Callable[[Cluster], Coroutine[Any, Any, T]]

@@ -16,11 +16,11 @@ from cube.model.reasons import StopReason, stop_reason_of
 from cube.model.task import Task
 from cube.scheduler.rollout import settled_at_ms
 from cube.statemachine.apply import Step
-from tests.builders import START_MS
-from tests.invariants import violations
 from tests.simulation.host import Host
 from tests.simulation.network import Network
 from tests.simulation.schedules import Schedules
+from tests.support.builders import START_MS
+from tests.support.invariants import violations
 
 # A node whose leader has heard it without a break for so long is up, whatever anybody says.
 SURELY_UP_S = 15.0

@@ -16,7 +16,7 @@ from cube.raft import node
 from cube.raft.log import EXIT_CODE_BUG
 from cube.raft.replication import EntriesLost
 from cube.tls import why_not_dated
-from tests.raft_support import RealCluster
+from tests.support.raft_support import RealCluster
 
 
 @pytest.mark.parametrize(

@@ -14,7 +14,7 @@ from cube.model import commands as c
 from cube.model.outcome import NodeRegistered
 from cube.ports.cluster import Proposed
 from cube.trust.joining.registration import Registration
-from tests.builders import commit, facts
+from tests.support.builders import commit, facts
 
 BEFORE, HERE, THERE = (facts("n1", raft_address=place, raft_name="n1:7701") for place in "bht")
 

@@ -18,7 +18,7 @@ from cube.model.job import PlacementPolicy
 from cube.model.paths import default_data_dir
 from cube.model.resources import Resources
 from cube.raft.settings import RaftSettings
-from tests.examples import examples
+from tests.support.examples import examples
 
 EXAMPLE = Path(__file__).parents[2] / "cluster.example.toml"
 DEFAULT = build({}, {}, {})

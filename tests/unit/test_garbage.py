@@ -13,7 +13,7 @@ import pytest
 
 from cube.agent.runtime import gc_tuning
 from cube.agent.runtime.gc_tuning import LONG_S, keep_collections_short
-from tests.virtual_time import run_virtual
+from tests.support.virtual_time import run_virtual
 
 
 class Clock:

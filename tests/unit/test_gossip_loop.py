@@ -22,7 +22,7 @@ from cube.model.ids import ClusterId, NodeId
 from cube.ports.datagrams import Datagrams
 from tests.fakes.memory_net import MemoryNet
 from tests.fakes.plain_seal import PlainSeal
-from tests.waiting import until
+from tests.support.waiting import until
 
 ALIVE, SUSPECT, DEAD, LEFT = MemberState
 FAST = GossipSettings(

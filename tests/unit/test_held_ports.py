@@ -8,7 +8,7 @@ import pytest
 
 from cube.model.job import Protocol
 from cube.worker.adapters.held_ports import HeldPorts
-from tests.ports import free_ports
+from tests.support.ports import free_ports
 
 HERE = "127.0.0.1"
 

@@ -27,7 +27,7 @@ from cube.model.job import (
     UpdateOrder,
 )
 from cube.model.resources import Resources
-from tests.unit.jobfile_mistakes import GROUP, ONE_ERROR, PLACE, PROCESS
+from tests.support.jobfile_mistakes import GROUP, ONE_ERROR, PLACE, PROCESS
 
 EXAMPLES = importlib.resources.files("cube") / "examples"
 

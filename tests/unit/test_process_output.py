@@ -15,7 +15,7 @@ from hypothesis import strategies as st
 from cube.drivers.process.log_files import LogReader
 from cube.drivers.process.output import StreamFiles
 from cube.model.launch import LogChunk
-from tests.examples import examples
+from tests.support.examples import examples
 
 SEGMENT = 1000
 

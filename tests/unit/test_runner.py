@@ -12,10 +12,10 @@ import psutil
 import pytest
 
 from tests.e2e.harness import ROOT, WAIT_S, wait_for
-from tests.environment import isolated
-from tests.ports import SERVER_PORTS, worker_share
-from tests.runner import parse, pytest_arguments
-from tests.suites import ALL, CAMPAIGNS, QUARANTINED, QUARANTINED_MAX, QUICK
+from tests.support.environment import isolated
+from tests.support.ports import SERVER_PORTS, worker_share
+from tests.support.runner import parse, pytest_arguments
+from tests.support.suites import ALL, CAMPAIGNS, QUARANTINED, QUARANTINED_MAX, QUICK
 
 LEAVES_A_DAEMON = """
 import os, subprocess, tempfile, time
@@ -45,7 +45,7 @@ def start(
     path.write_text(source)
     project = ["-c", "pyproject.toml", "-p", "tests.conftest", "-p", "no:cacheprovider"]
     return subprocess.Popen(
-        [*launcher, sys.executable, "-m", "tests.runner", *project, *options, str(path)],
+        [*launcher, sys.executable, "-m", "tests.support.runner", *project, *options, str(path)],
         cwd=ROOT,
         env={name: value for name, value in os.environ.items() if not name.startswith("PYTEST_")},
         stdout=subprocess.PIPE,

@@ -13,8 +13,8 @@ import pytest
 
 from cube.agent.runtime.watchdog import beat, is_ready, standing
 from cube.host.service_manager import ServiceManager
-from tests.builders import World
 from tests.fakes.cluster import FakeCluster
+from tests.support.builders import World
 
 
 class Agent:

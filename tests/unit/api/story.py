@@ -25,8 +25,8 @@ from cube.model.launch import LogChunk
 from cube.model.lifecycle import Health, NodeStatus, TaskState
 from cube.model.security.trust import TokenRole
 from cube.ports.log import Progress
-from tests.builders import START_MS, TERM, World, job_spec, node_facts
 from tests.fakes.served import Served, served
+from tests.support.builders import START_MS, TERM, World, job_spec, node_facts
 from tests.unit.api.passing import create_token
 from tests.unit.api.test_api_auth import IDS, bearer
 from tests.unit.api.test_api_ca import found_ca

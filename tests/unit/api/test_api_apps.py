@@ -10,8 +10,8 @@ from cube.api.security.auth import Access, Role
 from cube.model import commands as c
 from cube.model.security.apps import AppAction, ChangeApp
 from cube.model.security.trust import TokenRole, secret_hash
-from tests.builders import job_spec
 from tests.fakes.served import served
+from tests.support.builders import job_spec
 from tests.unit.api.test_api_auth import SECRET, bearer
 
 CLOSED_TO_APPS = """GET /metrics, GET /v1/rebalance, GET /v1/nodes/{node}/stats, POST /v1/nodes/{node}/plan,

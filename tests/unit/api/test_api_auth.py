@@ -27,8 +27,8 @@ from cube.model.security.trust import (
     format_api_token,
     secret_hash,
 )
-from tests.builders import TERM, job_spec
 from tests.fakes.served import Served, served
+from tests.support.builders import TERM, job_spec
 
 SECRET = b"s" * 32
 NODE_HEADER = "X-Test-Node"  # stands for a connection that has shown that node's certificate

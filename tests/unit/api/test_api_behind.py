@@ -7,8 +7,8 @@ from typing import Any
 from cube.api.openapi.document import described, name_of
 from cube.api.routes import ROUTES
 from cube.model.lifecycle import TaskState
-from tests.builders import job_spec
 from tests.fakes.served import read, served
+from tests.support.builders import job_spec
 from tests.unit.api import story
 
 # It shows the log's members too, as this node knows them.

@@ -14,8 +14,8 @@ from cube.ports.cluster import LogRequest
 from cube.ports.log import LogPosition
 from cube.ports.remote import Redirected
 from cube.statemachine.divergence import StateDigest
-from tests.builders import job_spec
 from tests.fakes.served import read, served
+from tests.support.builders import job_spec
 
 Json = Any
 

@@ -10,8 +10,8 @@ from cube.api.security.auth import Access
 from cube.model import commands as c
 from cube.model.ids import JobId
 from cube.model.security.trust import TokenRole, secret_hash
-from tests.builders import job_spec
 from tests.fakes.served import served
+from tests.support.builders import job_spec
 from tests.unit.api.test_api_auth import IDS, NODE_HEADER, SECRET, bearer, node_of
 from tests.unit.api.test_api_streams import past
 

@@ -6,8 +6,8 @@ from typing import Any
 
 from cube.model import commands as c
 from cube.model.deployment import DeploymentStatus, DeploymentStep
-from tests.builders import TERM, Machine, job_spec
 from tests.fakes.served import read, served
+from tests.support.builders import TERM, Machine, job_spec
 
 Json = Any
 

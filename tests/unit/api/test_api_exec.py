@@ -17,13 +17,13 @@ from cube.model import commands as c
 from cube.model.errors import DriverFailed
 from cube.model.lifecycle import NodeStatus, TaskState
 from cube.model.security.trust import TokenRole
-from tests.builders import TERM, World, job_spec
 from tests.fakes.served import SETTINGS, Served, served
 from tests.fakes.sessions import PIECE_BYTES, WAITING_MAX
+from tests.support.builders import TERM, World, job_spec
+from tests.support.waiting import until
 from tests.unit.api.passing import create_token, passed_on_access
 from tests.unit.api.test_api_auth import IDS, bearer
 from tests.unit.api.test_api_streams import two_nodes
-from tests.waiting import until
 
 PATIENCE_S = 10
 

@@ -13,9 +13,9 @@ from cube.model.diagnostics.node_gc import Cleaned, DiskRoom, ImageVerdict, Outp
 from cube.model.ids import TaskId
 from cube.model.launch import DISK_FACT, DISK_SHORT, DriverInfo
 from cube.model.lifecycle import NodeStatus
-from tests.builders import TERM
-from tests.command_line import cube
 from tests.fakes.served import read, served
+from tests.support.builders import TERM
+from tests.support.command_line import cube
 
 Json = Any
 ROOT = Path(__file__).resolve().parents[3]

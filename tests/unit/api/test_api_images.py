@@ -12,8 +12,8 @@ from cube.model.images.repository import Blob, PushedImage
 from cube.model.lifecycle import NodeStatus, TaskState
 from cube.model.outcome import Done, StoredAccepted
 from cube.model.storage.stored_values import StoredKind
-from tests.builders import TERM, Machine, World, job_spec
 from tests.fakes.served import Served, read, served
+from tests.support.builders import TERM, Machine, World, job_spec
 
 Json = Any
 ONE, TWO, THREE = (f"sha256:{digit * 64}" for digit in "123")

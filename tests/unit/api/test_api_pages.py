@@ -13,8 +13,8 @@ from cube.api.security.browsers import HEIR_MS, PAGE_NODES_MAX, NodePages, conne
 from cube.model import commands as c
 from cube.model.ids import NodeId
 from cube.model.lifecycle import NodeStatus
-from tests.builders import TERM, World, node_facts
 from tests.fakes.served import Served, served
+from tests.support.builders import TERM, World, node_facts
 from tests.unit.api.test_api_auth import node_of
 
 GUARDED = Access(tokens=True, node_of=node_of)

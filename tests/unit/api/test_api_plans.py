@@ -9,8 +9,8 @@ import pytest
 from cube.jobfile.render import render
 from cube.model import commands as c
 from cube.model.lifecycle import TaskState
-from tests.builders import World, job_spec
 from tests.fakes.served import Served, read, served
+from tests.support.builders import World, job_spec
 
 Json = Any
 

@@ -15,8 +15,8 @@ from cube.model.errors import Unavailable
 from cube.model.ids import NodeId
 from cube.model.lifecycle import Health, NodeStatus, TaskState
 from cube.ports.log import Progress
-from tests.builders import TERM, World, job_spec, node_facts
 from tests.fakes.served import Served, served
+from tests.support.builders import TERM, World, job_spec, node_facts
 
 Json = Any
 

@@ -7,9 +7,9 @@ from typing import Any
 
 from cube.model import commands as c
 from cube.model.deployment import DeploymentStatus, DeploymentStep
-from tests.builders import World, facts, job_spec
-from tests.command_line import cube
 from tests.fakes.served import Served, read, served
+from tests.support.builders import World, facts, job_spec
+from tests.support.command_line import cube
 
 ROOT = Path(__file__).resolve().parents[3]
 

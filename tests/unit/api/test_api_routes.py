@@ -8,8 +8,8 @@ from cube.api.security.auth import Role
 from cube.api.slots import SlotsOfJobs
 from cube.model import commands as c
 from cube.model.lifecycle import NodeStatus
-from tests.builders import TERM, World, job_spec
 from tests.security.rights import RIGHTS
+from tests.support.builders import TERM, World, job_spec
 
 
 def test_every_route_is_written_down_with_its_role() -> None:

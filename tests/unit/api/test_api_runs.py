@@ -6,9 +6,9 @@ from typing import Any
 
 from cube.model import commands as c
 from cube.model.job import Overlap, PortSpec, ReschedulePolicy
-from tests.builders import job_spec
 from tests.fakes.cron_cluster import HOUR_MS, MINUTE_MS, Crontab, nightly
 from tests.fakes.served import read, served
+from tests.support.builders import job_spec
 
 Json = Any
 

@@ -13,8 +13,8 @@ from cube.model.encoding.saved_state import (
 )
 from cube.model.errors import Unavailable
 from cube.statemachine import snapshot
-from tests.builders import START_MS, World, job_spec
 from tests.fakes.served import Served, served
+from tests.support.builders import START_MS, World, job_spec
 
 
 async def saved(api: Served) -> tuple[SavedHeader, bytes]:

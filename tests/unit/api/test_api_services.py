@@ -6,9 +6,9 @@ from typing import Any
 
 from cube.api.handlers.services import site_views
 from cube.model.views.services import SiteView
-from tests.builders import START_MS as NOW
-from tests.builders import group, job_spec
 from tests.fakes.served import served
+from tests.support.builders import START_MS as NOW
+from tests.support.builders import group, job_spec
 from tests.unit.network.test_certificate_orders import DAY, SHOP, WWW, cert, state
 
 Json = Any

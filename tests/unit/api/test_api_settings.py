@@ -8,8 +8,8 @@ from typing import Any
 import pytest
 
 from cube.model.levels import LEVEL
-from tests.command_line import cube
 from tests.fakes.served import Served, read, served
+from tests.support.command_line import cube
 
 ROOT = Path(__file__).resolve().parents[3]
 DEFAULTS = {

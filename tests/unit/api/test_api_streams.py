@@ -20,9 +20,9 @@ from cube.model.events import Event
 from cube.model.launch import LogChunk
 from cube.model.lifecycle import NodeStatus, TaskState
 from cube.model.task import Task
-from tests.builders import START_MS, TERM, World, job_spec, node_facts
 from tests.fakes.served import SETTINGS, Served, served
-from tests.waiting import until
+from tests.support.builders import START_MS, TERM, World, job_spec, node_facts
+from tests.support.waiting import until
 
 Json = Any
 

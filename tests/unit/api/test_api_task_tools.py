@@ -19,9 +19,9 @@ from cube.model.lifecycle import TaskState
 from cube.model.network.ingress import INGRESS_JOB
 from cube.model.security.trust import TokenRole
 from cube.ports.cluster import PastStats
-from tests.builders import World, job_spec
-from tests.command_line import cube
 from tests.fakes.served import served
+from tests.support.builders import World, job_spec
+from tests.support.command_line import cube
 from tests.unit.api.passing import create_token, passed_on_access
 from tests.unit.api.test_api_auth import IDS, bearer
 from tests.unit.api.test_api_streams import two_nodes

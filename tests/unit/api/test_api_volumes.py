@@ -10,9 +10,9 @@ import pytest
 from cube.model import commands as c
 from cube.model.errors import DriverFailed
 from cube.model.lifecycle import NodeStatus, TaskState
-from tests.builders import TERM, Machine, job_spec
-from tests.command_line import cube
 from tests.fakes.served import Served, read, served
+from tests.support.builders import TERM, Machine, job_spec
+from tests.support.command_line import cube
 
 Json = Any
 ROOT = Path(__file__).resolve().parents[3]

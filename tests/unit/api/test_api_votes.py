@@ -12,8 +12,8 @@ from cube.model.errors import Unavailable
 from cube.model.ids import NodeId
 from cube.model.lifecycle import NodeStatus
 from cube.ports.remote import Redirected
-from tests.builders import TERM, facts, job_spec
 from tests.fakes.served import Served, read, served
+from tests.support.builders import TERM, facts, job_spec
 
 Json = dict[str, Any]
 

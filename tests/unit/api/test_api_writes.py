@@ -14,8 +14,8 @@ from cube.jobfile.render import render
 from cube.model import commands as c
 from cube.model.errors import OutcomeUnknown, Unavailable
 from cube.model.lifecycle import Desired, NodeStatus
-from tests.builders import TERM, World, job_spec
 from tests.fakes.served import Served, read, served
+from tests.support.builders import TERM, World, job_spec
 
 Json = Any
 

@@ -22,8 +22,8 @@ from cube.model.security.audit import AuditNote
 from cube.model.security.trust import TokenRole
 from cube.ports.cluster import Proposed
 from cube.statemachine.apply import apply
-from tests.builders import Machine, World, job_spec
 from tests.fakes.served import Served, served
+from tests.support.builders import Machine, World, job_spec
 from tests.unit.api.passing import create_token, passed_on_access
 from tests.unit.api.test_api_auth import IDS, bearer
 

@@ -18,7 +18,7 @@ from cube.model.errors import BadConfig
 from cube.model.parsing import tree_text
 from tests.fakes.cluster import FakeCluster
 from tests.fakes.served import read, served
-from tests.hostile import JSON, TEXTS, TOML, YAML
+from tests.support.hostile import JSON, TEXTS, TOML, YAML
 
 TICKS = 100  # of the loop, while a thread waits for them: none would come if the loop waited for the thread
 JOB = {

@@ -23,12 +23,12 @@ from cube.model.launch import LogChunk
 from cube.model.lifecycle import NodeStatus, TaskState
 from cube.model.task import Task
 from cube.model.views.tasks import LogLine
-from tests.builders import START_MS, TERM, World, job_spec, node_facts
 from tests.fakes.served import SETTINGS, Served, served
+from tests.support.builders import START_MS, TERM, World, job_spec, node_facts
+from tests.support.waiting import until
 from tests.unit.api.test_api_auth import IDS, bearer
 from tests.unit.api.test_api_streams import two_nodes
 from tests.unit.api.test_outlasting import guarded, rest_of
-from tests.waiting import until
 
 PATH = "/v1/jobs/shop/logs"
 

@@ -19,8 +19,8 @@ from cube.model.errors import DriverFailed
 from cube.model.lifecycle import Health, NodeStatus, TaskState
 from cube.model.network.certificates import CertificateStage, SiteCertificate
 from cube.model.storage.stored_values import StoredKind
-from tests.builders import START_MS, TERM, World, job_spec
 from tests.fakes.served import Served, served
+from tests.support.builders import START_MS, TERM, World, job_spec
 
 Sample = tuple[str, frozenset[tuple[str, str]]]
 DOCS = Path(__file__).resolve().parents[3] / "docs" / "monitoring.md"

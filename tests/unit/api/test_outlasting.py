@@ -15,11 +15,11 @@ from cube.api.handlers.cluster import raft_snapshot
 from cube.model import commands as c
 from cube.model.launch import LogChunk
 from cube.model.security.trust import TokenRole
-from tests.builders import START_MS, Machine, job_spec
 from tests.fakes.served import SETTINGS, Served, served
+from tests.support.builders import START_MS, Machine, job_spec
+from tests.support.waiting import until
 from tests.unit.api.passing import create_token, passed_on_access
 from tests.unit.api.test_api_auth import IDS, SECRET, bearer
-from tests.waiting import until
 
 PATIENCE_S = 10
 End = Callable[[Served], None]

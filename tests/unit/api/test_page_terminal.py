@@ -11,8 +11,8 @@ import pytest
 from aiohttp import WSServerHandshakeError
 
 from cube.model.security.trust import TokenRole
-from tests.builders import World, job_spec
 from tests.fakes.served import Served, served
+from tests.support.builders import World, job_spec
 from tests.unit.api.passing import create_token, passed_on_access
 from tests.unit.api.test_api_auth import IDS, bearer
 from tests.unit.api.test_api_exec import heard

@@ -19,13 +19,13 @@ from cube.model.lifecycle import NodeStatus
 from cube.model.security.trust import TokenRole, secret_hash
 from cube.model.sessions import ExecCaller
 from cube.trust.adapters.tickets import Ed25519Tickets, token_key
-from tests.builders import TERM, World, job_spec
 from tests.fakes.served import Served, served
+from tests.support.builders import TERM, World, job_spec
+from tests.support.waiting import until
 from tests.unit.api.passing import create_token, passed_on_access
 from tests.unit.api.test_api_auth import IDS, SECRET, bearer
 from tests.unit.api.test_api_exec import command, heard
 from tests.unit.api.test_api_streams import lines
-from tests.waiting import until
 
 Headers = CIMultiDictProxy[str]
 

@@ -32,7 +32,7 @@ from cube.ports.blob_parts import DiskFailed
 from cube.ports.blobs import PIECE_BYTES, FoundBlob, Secured
 from tests.fakes.blobs import FakeBlobs
 from tests.fakes.served import SETTINGS, PlainServer, Served, served
-from tests.pushing import (
+from tests.support.pushing import (
     LAYER,
     Client,
     Image,
@@ -43,9 +43,9 @@ from tests.pushing import (
     push_blob,
     put_manifest,
 )
+from tests.support.waiting import until
 from tests.unit.api.passing import create_token, passed_on_access
 from tests.unit.api.test_api_auth import IDS, bearer
-from tests.waiting import until
 
 LAYER_1, LAYER_2 = b"layer one", b"layer two"
 

@@ -10,8 +10,8 @@ import pytest
 
 from cube.api.limits.shares import Lane, Shares
 from cube.model.security.trust import TokenRole
-from tests.builders import World, job_spec
 from tests.fakes.served import SETTINGS, Served, served
+from tests.support.builders import World, job_spec
 from tests.unit.api.passing import create_token, passed_on_access
 from tests.unit.api.test_api_auth import IDS, bearer
 

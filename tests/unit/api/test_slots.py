@@ -12,7 +12,7 @@ from cube.model.job import JobSpec
 from cube.model.lifecycle import Health, NodeStatus, TaskState
 from cube.model.task import Task
 from cube.model.views.jobs import GroupCounts
-from tests.builders import TERM, World, job_spec, node_facts
+from tests.support.builders import TERM, World, job_spec, node_facts
 
 CHECKED: dict[str, object] = {"checks": [{"type": "tcp", "port": "http"}]}
 

@@ -6,8 +6,8 @@ import pytest
 from multidict import CIMultiDict
 
 from cube.api.tracing import STATE_CHARS_MAX, context_of, trace_of
-from tests.builders import job_spec
 from tests.fakes.served import served
+from tests.support.builders import job_spec
 from tests.unit.api.test_api_auth import IDS, bearer
 from tests.unit.api.test_passing_on import two_guarded
 

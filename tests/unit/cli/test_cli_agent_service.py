@@ -23,7 +23,7 @@ from cube.model.ids import ClusterId
 from cube.model.security.trust import JoinToken, format_join_token
 from cube.trust.adapters.authority import X509Certificates
 from cube.trust.adapters.authority import fingerprint as fingerprint_of
-from tests.command_line import Typed
+from tests.support.command_line import Typed
 
 FILE = "/etc/cube/cube.toml"
 

@@ -15,10 +15,10 @@ from cube.model.images.manifests import OCI_IMAGE
 from cube.model.security.apps import AppAction, ChangeApp
 from cube.model.security.trust import ApiToken, TokenRole, format_api_token, secret_hash
 from cube.model.storage.stored_values import StoredKind
-from tests.builders import job_spec
-from tests.command_line import Done, cube
 from tests.fakes.blobs import FakeBlobs
 from tests.fakes.served import Served, served
+from tests.support.builders import job_spec
+from tests.support.command_line import Done, cube
 from tests.unit.cli.test_cli_image_archive import older
 from tests.unit.statemachine.test_apps import push
 

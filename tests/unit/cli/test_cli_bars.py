@@ -22,10 +22,10 @@ from cube.cli.context import Settings
 from cube.cli.output import note
 from cube.cli.waiting.progress import TASKS_MAX, Bars, Display, Lines
 from cube.cli.waiting.watching import display
-from tests.builders import job_spec
 from tests.e2e.harness import WAIT_S
 from tests.fakes.served import served
-from tests.terminal import Terminal
+from tests.support.builders import job_spec
+from tests.support.terminal import Terminal
 from tests.unit.cli.test_cli_shown import task
 
 ROOT = Path(__file__).resolve().parents[3]

@@ -21,8 +21,8 @@ from cube.cli.commands import completion_candidates
 from cube.cli.commands.completion import split
 from cube.cli.commands.completion_candidates import answer
 from cube.model import commands as c
-from tests.builders import job_spec
 from tests.fakes.served import Served, served
+from tests.support.builders import job_spec
 
 ROOT = Path(__file__).resolve().parents[3]
 ODD = "it's;$(touch oops) `x`"  # no node of ours is called so: another program may answer there

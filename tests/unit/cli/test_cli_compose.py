@@ -13,8 +13,8 @@ from pathlib import Path
 import pytest
 
 from cube.jobfile.read import parse_toml
-from tests.command_line import cube, cube_alone
 from tests.fakes.served import served
+from tests.support.command_line import cube, cube_alone
 
 EXAMPLE = Path(str(files("cube") / "examples" / "compose.yaml"))
 TEXT = """

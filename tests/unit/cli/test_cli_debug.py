@@ -15,9 +15,9 @@ from cube.jobfile.read import parse_toml
 from cube.jobfile.render import render
 from cube.model.security.trust import ApiToken, JoinToken, format_api_token, format_join_token
 from cube.ports.diagnosis import Diagnosis
-from tests.builders import job_spec
-from tests.command_line import cube
 from tests.fakes.served import Served, served
+from tests.support.builders import job_spec
+from tests.support.command_line import cube
 
 WHOLE_PAGE = Path(__file__).parents[1] / "whole_page.toml"
 

@@ -27,11 +27,11 @@ from cube.model.security.trust import TokenRole
 from cube.trust.adapters.authority import X509Certificates
 from cube.trust.adapters.envelope import seal_envelope
 from cube.trust.joining.keyring import first_gossip_key
-from tests.builders import TERM, World, job_spec, node_facts
-from tests.command_line import Done, Typed, cube
-from tests.data_dirs import make_data_dir
 from tests.fakes.keys import NODE_KEYS
 from tests.fakes.served import Served, served
+from tests.support.builders import TERM, World, job_spec, node_facts
+from tests.support.command_line import Done, Typed, cube
+from tests.support.data_dirs import make_data_dir
 from tests.unit.api.passing import create_token
 from tests.unit.api.test_api_auth import IDS
 from tests.unit.cli.test_cli_images import ONE, push

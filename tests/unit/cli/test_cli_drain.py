@@ -14,10 +14,10 @@ from cube.model import commands as c
 from cube.model.lifecycle import NodeStatus
 from cube.model.views.jobs import DeploymentGroupView, DeploymentView, GroupCounts, JobView
 from cube.model.views.tasks import TaskView
-from tests.builders import World, job_spec
-from tests.command_line import cube
 from tests.fakes.client import FakeClient
 from tests.fakes.served import served
+from tests.support.builders import World, job_spec
+from tests.support.command_line import cube
 from tests.unit.cli.test_cli_shown import TASK
 
 ROOT = Path(__file__).resolve().parents[3]

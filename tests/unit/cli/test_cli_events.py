@@ -13,9 +13,9 @@ from cube.model.ids import JobId
 from cube.model.outcome import Rejected
 from cube.model.security.trust import TokenRole
 from cube.model.storage.stored_values import StoredKind
-from tests.builders import START_MS, job_spec
-from tests.command_line import cube
 from tests.fakes.served import served
+from tests.support.builders import START_MS, job_spec
+from tests.support.command_line import cube
 
 ROOT = Path(__file__).resolve().parents[3]
 

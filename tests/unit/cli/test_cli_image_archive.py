@@ -16,8 +16,8 @@ import pytest
 from cube.cli.context import Settings
 from cube.cli.exits import CommandError
 from cube.cli.images.archive import send_saved
-from tests.command_line import cube_alone
 from tests.fakes.image_registry import ImageRegistry, digest_of, image_registry
+from tests.support.command_line import cube_alone
 
 ROOT = Path(__file__).resolve().parents[3]
 LAYERS = (b"one" * 1000, b"two" * 1000)  # what is in them is the engine's to read

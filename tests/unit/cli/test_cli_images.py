@@ -9,9 +9,9 @@ import pytest
 
 from cube.model import commands as c
 from cube.model.images.repository import Blob, PushedImage
-from tests.builders import Machine, World, job_spec
-from tests.command_line import cube
 from tests.fakes.served import Served, served
+from tests.support.builders import Machine, World, job_spec
+from tests.support.command_line import cube
 
 ROOT = Path(__file__).resolve().parents[3]
 ONE, TWO = (f"sha256:{digit * 64}" for digit in "12")

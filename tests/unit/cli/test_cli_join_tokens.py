@@ -28,9 +28,9 @@ from cube.trust.adapters.authority import X509Certificates
 from cube.trust.adapters.envelope import seal_envelope
 from cube.trust.adapters.tickets import token_key
 from cube.trust.joining.keyring import first_gossip_key
-from tests import command_line
 from tests.fakes.keys import NODE_KEYS
 from tests.fakes.served import Served, served
+from tests.support import command_line
 
 ROOT = Path(__file__).resolve().parents[3]
 OPERATOR = ApiToken("0000abcd", b"o" * 32)

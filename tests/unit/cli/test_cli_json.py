@@ -8,9 +8,9 @@ import pytest
 
 from cube.cli.root import make_root
 from cube.cli.usage import tree
-from tests.builders import job_spec
-from tests.command_line import cube
 from tests.fakes.served import served
+from tests.support.builders import job_spec
+from tests.support.command_line import cube
 
 # In this order: the last ones stop what runs.
 COMMANDS = (

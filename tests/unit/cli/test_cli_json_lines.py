@@ -15,9 +15,9 @@ from cube.cli.waiting import json_lines
 from cube.jobfile.render import render
 from cube.model import commands as c
 from cube.model.views.tasks import TaskView
-from tests.builders import job_spec
-from tests.command_line import cube
 from tests.fakes.served import served
+from tests.support.builders import job_spec
+from tests.support.command_line import cube
 from tests.unit.cli.test_cli_shown import task
 
 ROOT = Path(__file__).resolve().parents[3]

@@ -19,12 +19,12 @@ from cube.model import commands as c
 from cube.model.launch import LogChunk
 from cube.model.lifecycle import TaskState
 from cube.model.security.trust import TokenRole
-from tests import command_line
-from tests.builders import START_MS, job_spec
 from tests.fakes.served import Served, served
+from tests.support import command_line
+from tests.support.builders import START_MS, job_spec
+from tests.support.waiting import until
 from tests.unit.api.passing import create_token, passed_on_access
 from tests.unit.api.test_api_auth import IDS, bearer
-from tests.waiting import until
 
 ROOT = Path(__file__).resolve().parents[3]
 PATIENCE_S = 30

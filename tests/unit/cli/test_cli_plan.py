@@ -6,9 +6,9 @@ import json
 from pathlib import Path
 
 from cube.model import commands as c
-from tests import command_line
-from tests.builders import World, job_spec
 from tests.fakes.served import Served, served
+from tests.support import command_line
+from tests.support.builders import World, job_spec
 
 SHOP = """
 name = "shop"

@@ -11,9 +11,9 @@ from pathlib import Path
 import pytest
 
 from cube.model import commands as c
-from tests.builders import job_spec
-from tests.command_line import cube, cube_alone
 from tests.fakes.served import served
+from tests.support.builders import job_spec
+from tests.support.command_line import cube, cube_alone
 
 SERVICE = """
 services:

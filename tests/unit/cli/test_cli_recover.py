@@ -25,9 +25,9 @@ from cube.raft.offline import read_contents
 from cube.raft.storage.journal import FileJournal
 from cube.trust.adapters.envelope import open_envelope, seal_envelope
 from cube.trust.joining.record import NodeRecord
-from tests.builders import START_MS
-from tests.command_line import Done, cube_alone
-from tests.data_dirs import CLUSTER, KEYS, LAST, TERM, make_data_dir
+from tests.support.builders import START_MS
+from tests.support.command_line import Done, cube_alone
+from tests.support.data_dirs import CLUSTER, KEYS, LAST, TERM, make_data_dir
 from tests.unit.raft.test_raft_offline import files
 
 ROOT = Path(__file__).resolve().parents[3]

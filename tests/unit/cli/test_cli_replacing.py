@@ -15,9 +15,9 @@ from cube.cli.files.origin import origin_of
 from cube.client.client import Client
 from cube.model import commands as c
 from cube.model.cluster import JobVersion
-from tests import command_line
-from tests.command_line import Typed
 from tests.fakes.served import Served, served
+from tests.support import command_line
+from tests.support.command_line import Typed
 
 ROOT = Path(__file__).resolve().parents[3]
 FILE = """

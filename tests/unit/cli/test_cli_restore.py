@@ -33,11 +33,11 @@ from cube.trust.adapters.envelope import open_envelope, seal_envelope
 from cube.trust.joining.certificates import CA_KEY_PURPOSE
 from cube.trust.joining.keyring import first_gossip_key
 from cube.trust.joining.record import NodeRecord
-from tests.builders import START_MS, World, job_spec
-from tests.command_line import cube_alone
-from tests.data_dirs import KEYS, make_data_dir
 from tests.fakes.keys import stored_values
-from tests.ports import free_ports
+from tests.support.builders import START_MS, World, job_spec
+from tests.support.command_line import cube_alone
+from tests.support.data_dirs import KEYS, make_data_dir
+from tests.support.ports import free_ports
 from tests.unit.raft.test_raft_offline import files
 
 ROOT = Path(__file__).resolve().parents[3]

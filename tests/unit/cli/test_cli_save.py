@@ -14,7 +14,7 @@ from click.testing import CliRunner
 
 from cube.cli.context import Settings
 from cube.cli.root import make_root
-from tests.command_line import Done, cube_alone
+from tests.support.command_line import Done, cube_alone
 from tests.unit.cli.test_cli_restore import a_world, save
 
 ROOT = Path(__file__).resolve().parents[3]

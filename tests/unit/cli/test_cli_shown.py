@@ -34,9 +34,9 @@ from cube.model.views.jobs import GroupCounts, JobView
 from cube.model.views.nodes import DriverView
 from cube.model.views.tasks import TaskView
 from cube.model.views.why import ExplanationView, NodeReasons, ReasonView, WhyView
-from tests.command_line import cube_alone
 from tests.fakes.client import FakeClient
 from tests.fakes.clock import FakeTime
+from tests.support.command_line import cube_alone
 
 ROOT = Path(__file__).resolve().parents[3]
 LONG_S = 2 * rollout.NO_PROGRESS_S

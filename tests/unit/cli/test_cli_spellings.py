@@ -11,10 +11,10 @@ from cube.cli.commands.jobs.job import read_targets
 from cube.cli.exits import CommandError
 from cube.model.launch import LogChunk
 from cube.ports.cluster import MemberView
-from tests.builders import START_MS, World, job_spec
-from tests.command_line import cube
 from tests.fakes.cluster import FakeCluster
 from tests.fakes.served import served
+from tests.support.builders import START_MS, World, job_spec
+from tests.support.command_line import cube
 
 ROOT = Path(__file__).resolve().parents[3]
 

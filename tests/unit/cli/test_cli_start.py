@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 
 from cube.cli import root
-from tests.command_line import Done, cube_alone
+from tests.support.command_line import Done, cube_alone
 
 ROOT = Path(__file__).resolve().parents[3]
 HEAVY = {

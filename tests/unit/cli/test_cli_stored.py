@@ -12,8 +12,8 @@ from pathlib import Path
 import pytest
 
 from cube.model.storage.stored_values import SECRET_BYTES_MAX
-from tests.command_line import cube
 from tests.fakes.served import Served, served
+from tests.support.command_line import cube
 
 ROOT = Path(__file__).resolve().parents[3]
 

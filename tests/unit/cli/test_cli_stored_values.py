@@ -7,8 +7,8 @@ from pathlib import Path
 
 import pytest
 
-from tests.command_line import cube
 from tests.fakes.served import Served, served
+from tests.support.command_line import cube
 
 TEXT = """
 name: shop

@@ -15,9 +15,9 @@ from cube.cli.target import HERE, choose, credentials, learn
 from cube.client.client import Client
 from cube.client.contexts import Context, Contexts
 from cube.client.errors import NO_HTTPS, RAFT, SPEAKS_TLS, UNKNOWN_CA, NoAgent
-from tests.command_line import cube_alone
 from tests.fakes.served import served
-from tests.ports import free_port
+from tests.support.command_line import cube_alone
+from tests.support.ports import free_port
 
 SHOP = ("https://10.0.0.1:7700", "https://10.0.0.2:7700")
 

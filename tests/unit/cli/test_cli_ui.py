@@ -11,9 +11,9 @@ import pytest
 
 from cube.cli.commands.ui import FRAGMENT, find_browser, open_browser
 from cube.model.security.trust import TokenRole
-from tests.command_line import cube
 from tests.e2e.harness import wait_for
 from tests.fakes.served import served
+from tests.support.command_line import cube
 from tests.unit.api.passing import create_token, passed_on_access
 from tests.unit.api.test_api_auth import IDS, bearer
 

@@ -19,8 +19,8 @@ from cube.client.transport import Address, parse_address
 from cube.model.errors import DriverFailed, OutcomeUnknown, Unavailable
 from cube.model.launch import LogChunk
 from cube.model.lifecycle import TaskState
-from tests.builders import START_MS, World, job_spec
 from tests.fakes.served import SETTINGS, Served, served
+from tests.support.builders import START_MS, World, job_spec
 
 T = TypeVar("T")
 

@@ -27,9 +27,9 @@ from cube.client import BadAnswer, StreamBroken
 from cube.client.client import Client
 from cube.client.conversation import UNSENT_BYTES_MAX, Conversation, Ended
 from cube.model.sessions import MESSAGE_BYTES_MAX
-from tests.builders import job_spec
 from tests.fakes.served import Served, served
-from tests.waiting import until
+from tests.support.builders import job_spec
+from tests.support.waiting import until
 
 TEXT, BINARY, CLOSE, PING, PONG = 1, 2, 8, 9, 10  # kinds of frames (RFC 6455)
 ROOT = Path(__file__).resolve().parents[3]

@@ -21,7 +21,7 @@ from cube.drivers.docker.engine.frames import HEADER, read_entries
 from cube.drivers.docker.engine.tls import TlsStream
 from cube.drivers.docker.engine.transport import connect
 from cube.tls import client_context, new_context
-from tests.engine_certificates import make_certificates
+from tests.support.engine_certificates import make_certificates
 
 PATIENCE_S = 60.0
 Serve = Callable[[ssl.SSLSocket], None]

@@ -15,7 +15,7 @@ from cube.model.encoding import codec
 from cube.model.errors import BadPacket
 from cube.model.ids import CommandId, JobId
 from cube.statemachine import snapshot
-from tests.builders import Machine, job
+from tests.support.builders import Machine, job
 
 COMMAND = c.Command(CommandId("k"), c.SubmitJob(job("web"), JobId("j"), 3), "me", "digest")
 

@@ -7,7 +7,7 @@ import pytest
 from cube.jobfile.read import parse_toml
 from cube.model.errors import BadConfig
 from cube.model.job import GroupSpec
-from tests.engine_refusals import ACCEPTED, REFUSED, REFUSED_AT_START
+from tests.support.engine_refusals import ACCEPTED, REFUSED, REFUSED_AT_START
 
 
 def group(lines: str) -> GroupSpec:

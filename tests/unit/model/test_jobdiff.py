@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from cube.jobfile.diff import SpecChange, spec_changes
-from tests.builders import job_spec
+from tests.support.builders import job_spec
 
 
 def paths(*changes: SpecChange) -> dict[str, tuple[object, object]]:

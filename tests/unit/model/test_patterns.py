@@ -11,8 +11,8 @@ from cube.model.ids import JobId, NodeId
 from cube.model.job import Constraint, Operator, Placement
 from cube.model.parsing import patterns
 from cube.scheduler.why.explain import explain
-from tests.builders import facts, group, job
 from tests.fakes.scheduler_cluster import Cluster
+from tests.support.builders import facts, group, job
 
 ENDLESS = "^([0-9a-f-]+)+!$"  # with Python's re, on an id: years
 FOREIGN = ["(?=a)", "(?<=a)b", r"(a)\1", "(?P<x>a)(?P=x)"]

@@ -22,8 +22,8 @@ from cube.model.reasons import (
 )
 from cube.model.task import Task
 from cube.statemachine.snapshot import dump, load
-from tests.builders import job
 from tests.fakes.scheduler_cluster import Cluster, one
+from tests.support.builders import job
 
 # As they are in logs and snapshots of earlier releases.
 STOPPED = (

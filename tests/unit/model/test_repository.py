@@ -6,7 +6,7 @@ import pytest
 
 from cube.model import commands as c
 from cube.model.images.repository import Blob, PushedImage
-from tests.builders import Machine
+from tests.support.builders import Machine
 
 ONE, TWO = (f"sha256:{digit * 64}" for digit in "12")
 

@@ -36,8 +36,8 @@ from cube.sites.core.certificates import (
     decide,
 )
 from cube.sites.core.certified_names import certified_names
-from tests.builders import START_MS as NOW
-from tests.builders import Machine, group, job
+from tests.support.builders import START_MS as NOW
+from tests.support.builders import Machine, group, job
 
 HOUR, DAY = 3_600_000, 86_400_000
 SHOP, WWW = "shop.example.com", "www.example.com"

@@ -16,10 +16,10 @@ from cube.model.network.addressing import Mesh, MeshKind
 from cube.network.adapters.linux import network, tools
 from cube.network.adapters.linux.host import accept_position
 from cube.worker.adapters.held_ports import HeldPorts
-from tests.builders import job
 from tests.fakes.mesh_cluster import container
 from tests.fakes.network import FakeNetwork
-from tests.ports import free_port
+from tests.support.builders import job
+from tests.support.ports import free_port
 
 OURS = "-A FORWARD -m mark --mark 0xe0000000 -m comment --comment cube1 -j ACCEPT"
 JUMP = "-A FORWARD -j DOCKER-USER"

@@ -17,8 +17,8 @@ from cube.model.job import PortSpec
 from cube.model.outcome import Rejected, RejectReason
 from cube.model.security.apps import AppAction, ChangeApp
 from cube.network.core.names import Forward, NameTable, answer, failed
-from tests.builders import group, job
 from tests.fakes.mesh_cluster import SQL, MeshCluster, address, container
+from tests.support.builders import group, job
 
 HOST, STRANGER_HOST = "10.212.1.1", "192.0.2.7"
 

@@ -13,8 +13,8 @@ from cube.model.lifecycle import NodeStatus
 from cube.model.network.addressing import UNREACHABLE_MAX, Firewall, Mesh, PathReport
 from cube.network.core.probing import broken_paths, count_misses, next_targets
 from cube.scheduler.why import network
-from tests.builders import job
 from tests.fakes.mesh_cluster import MeshCluster, container, mesh_facts
+from tests.support.builders import job
 
 FINE = PathReport()
 

@@ -23,8 +23,8 @@ from cube.network.core.values import (
     TaskAddress,
     slots,
 )
-from tests.builders import group, job
 from tests.fakes.mesh_cluster import RANGE, SQL, MeshCluster, address, container, mesh_facts
+from tests.support.builders import group, job
 
 TCP, UDP = Protocol.TCP, Protocol.UDP
 

@@ -12,8 +12,8 @@ from cube.model.network.addressing import Mesh, MeshKind
 from cube.model.network.ingress import INGRESS_JOB, IngressSettings, ingress_job
 from cube.model.outcome import Rejected
 from cube.sites.core.proxy_job import ACTOR, IDLE_MS, explain_sites, next_step, warnings
-from tests.builders import job
 from tests.fakes.mesh_cluster import MeshCluster, container, mesh_facts
+from tests.support.builders import job
 
 SITE = container(ingress=("shop.org",), ports={"http": PortSpec(target=80)})
 PORT_80 = container(ports={"http": PortSpec(target=80, publish=80)})

@@ -11,8 +11,8 @@ from cube.model.job import DriverName, GroupSpec, PortSpec
 from cube.model.network.addressing import RANGES, Mesh, MeshKind, NetworkSettings, service_address
 from cube.model.network.service_names import NoAddress
 from cube.network.core.service_address import address_of, client_of, variables, warnings
-from tests.builders import Machine, group, job
 from tests.fakes.mesh_cluster import MeshCluster, container, mesh_facts
+from tests.support.builders import Machine, group, job
 
 SQL = PortSpec(target=5432)
 ENGINE = Mesh(MeshKind.ENGINE, reason="it is a test")

@@ -13,8 +13,8 @@ from cube.model.network.addressing import Mesh, MeshKind, gateway, service_addre
 from cube.model.network.ingress import INGRESS_JOB, ingress_job, site_name
 from cube.model.outcome import JobAccepted, Rejected
 from cube.sites.core.proxy_config import Certificate, SitePlanner, document
-from tests.builders import job
 from tests.fakes.mesh_cluster import RANGE, SQL, MeshCluster, container, mesh_facts
+from tests.support.builders import job
 
 HTTP = PortSpec(target=8000)
 

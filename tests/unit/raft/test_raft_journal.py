@@ -17,7 +17,7 @@ from cube.model.errors import BadPacket
 from cube.raft.commands import NO_OP
 from cube.raft.storage import records
 from cube.raft.storage.journal import FileJournal
-from tests.examples import examples
+from tests.support.examples import examples
 
 _open: list[FileJournal] = []
 

@@ -10,7 +10,7 @@ import pytest
 from cube.raft.library import monotonic
 from cube.raft.transport import sockets
 from cube.raft.transport.sockets import ANSWER_S_MAX, LOOKUPS_MAX, Found, Resolver
-from tests.waiting import until
+from tests.support.waiting import until
 
 PLACE: Found = (socket.AF_INET, ("10.0.0.1", 7701))
 

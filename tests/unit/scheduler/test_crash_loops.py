@@ -18,10 +18,10 @@ from cube.model.ids import NodeId
 from cube.model.job import DriverName, ReschedulePolicy, RestartPolicy
 from cube.model.lifecycle import TaskState
 from cube.scheduler.why.explain import explain
-from tests.builders import group, job
 from tests.fakes.scheduler_cluster import Cluster, web
 from tests.fakes.worker_world import COMMIT_MS, World
-from tests.virtual_time import VirtualClock, run_virtual
+from tests.support.builders import group, job
+from tests.support.virtual_time import VirtualClock, run_virtual
 
 MINUTE_MS = 60_000
 # Entries of the log in the worst minute, plans and reports together, on one node. Tasks of a group

@@ -9,8 +9,8 @@ from cube.model.ids import JobId, NodeId
 from cube.model.job import UpdateOrder, UpdatePolicy
 from cube.model.lifecycle import Desired
 from cube.scheduler.plan import Scheduler
-from tests.builders import Machine, group, job
 from tests.fakes.scheduler_cluster import Cluster
+from tests.support.builders import Machine, group, job
 
 DRAIN = c.SetDrain(NodeId("id-n1"), 600_000)
 AT_ONCE = c.SetDrain(NodeId("id-n1"), 0)

@@ -23,9 +23,9 @@ from cube.model.job import (
 from cube.model.lifecycle import NodeStatus
 from cube.scheduler.plan import Scheduler
 from cube.scheduler.why.explain import explain
-from tests.builders import group, job
 from tests.fakes.cron_cluster import MINUTE_MS, Crontab, nightly
 from tests.fakes.scheduler_cluster import Cluster, one, web
+from tests.support.builders import group, job
 
 ONCE_MORE = ReschedulePolicy(attempts=1, delay_ms=5_000)
 DAY_MS = 24 * 3_600_000

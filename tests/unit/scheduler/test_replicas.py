@@ -17,7 +17,7 @@ from cube.statemachine.divergence import (
     judge,
     replica_warnings,
 )
-from tests.builders import facts
+from tests.support.builders import facts
 
 
 def verdicts(told: str, voters: str, waited_ms: int = 0, own: str = "1") -> str:

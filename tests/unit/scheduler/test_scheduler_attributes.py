@@ -10,7 +10,7 @@ from cube.model.launch import DriverInfo
 from cube.model.parsing.patterns import PATTERN_CHARS_MAX
 from cube.scheduler.attributes import attribute, matches
 from cube.scheduler.filters import allowed, selector_of
-from tests.builders import facts
+from tests.support.builders import facts
 
 
 @pytest.mark.parametrize(

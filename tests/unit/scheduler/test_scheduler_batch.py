@@ -11,8 +11,8 @@ from cube.model.job import JobSpec, JobType, ReschedulePolicy
 from cube.model.outcome import JobAccepted
 from cube.model.views.jobs import GroupCounts
 from cube.scheduler.plan_draft import Plan
-from tests.builders import facts, group, job
 from tests.fakes.scheduler_cluster import Cluster, one
+from tests.support.builders import facts, group, job
 
 ONCE_MORE = ReschedulePolicy(attempts=1, delay_ms=1_000)
 

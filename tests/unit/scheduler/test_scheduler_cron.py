@@ -19,9 +19,9 @@ from cube.model.outcome import Rejected, RunStarted
 from cube.scheduler import cron
 from cube.scheduler.why.explain import explain
 from cube.statemachine import snapshot
-from tests.builders import group, job
 from tests.fakes.cron_cluster import HOUR_MS, MINUTE_MS, Crontab, nightly
 from tests.fakes.scheduler_cluster import one
+from tests.support.builders import group, job
 
 UTC = datetime.UTC
 

@@ -21,9 +21,9 @@ from cube.model.job import (
 from cube.model.outcome import PlanApplied
 from cube.scheduler import dependencies
 from cube.scheduler.why.explain import explain
-from tests.builders import START_MS, group, job
 from tests.fakes.cron_cluster import HOUR_MS, MINUTE_MS, Crontab, nightly
 from tests.fakes.scheduler_cluster import one
+from tests.support.builders import START_MS, group, job
 
 # What apply makes of a plan that came late
 

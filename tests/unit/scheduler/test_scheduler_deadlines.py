@@ -21,8 +21,8 @@ from cube.model.job import (
 )
 from cube.model.lifecycle import Health
 from cube.model.task import Task
-from tests.builders import group, job
 from tests.fakes.scheduler_cluster import Cluster, web
+from tests.support.builders import group, job
 
 DEADLINE_MS = 10_000
 UPDATE = UpdatePolicy(min_healthy_ms=1_000, deadline_ms=DEADLINE_MS)

@@ -28,8 +28,8 @@ from cube.model.lifecycle import NodeStatus, TaskState
 from cube.model.outcome import Done, JobAccepted, Rejected
 from cube.scheduler.why.explain import explain
 from cube.statemachine.snapshot import dump, load
-from tests.builders import facts, group, job
 from tests.fakes.scheduler_cluster import Cluster
+from tests.support.builders import facts, group, job
 
 SSD = Placement(constraints=(Constraint("node.labels.disk", Operator.EQ, "ssd"),))
 DATA = (MountSpec(MountType.VOLUME, "/data", "data"),)

@@ -13,8 +13,8 @@ from cube.scheduler.failures import FAILING_MIN, FAILING_MS, failing_nodes
 from cube.scheduler.restart import LOOP_DELAY_MAX_MS, LOOP_GRID_MS
 from cube.scheduler.slots import FAILED_PER_SLOT_MAX
 from cube.scheduler.why.explain import explain
-from tests.builders import facts, group, job
 from tests.fakes.scheduler_cluster import Cluster, web
+from tests.support.builders import facts, group, job
 
 SOON = ReschedulePolicy(delay_ms=1, max_delay_ms=1)  # but for the loop's own delay
 

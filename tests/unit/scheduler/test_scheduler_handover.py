@@ -26,8 +26,8 @@ from cube.model.lifecycle import NodeStatus
 from cube.model.task import Task
 from cube.scheduler.why.explain import explain
 from cube.statemachine.snapshot import dump, load
-from tests.builders import facts, group, job
 from tests.fakes.scheduler_cluster import Cluster
+from tests.support.builders import facts, group, job
 
 VOLUME: dict[str, Any] = {"mounts": (MountSpec(MountType.VOLUME, "/data", "data"),)}
 SHARED: dict[str, Any] = {"mounts": (MountSpec(MountType.VOLUME, "/data", "data", shared=True),)}

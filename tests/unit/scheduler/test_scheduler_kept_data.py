@@ -27,8 +27,8 @@ from cube.model.storage.volumes import RelocateVolume
 from cube.model.volume_claims import lost_volume_warnings
 from cube.scheduler.why.explain import explain
 from cube.statemachine.snapshot import dump, load
-from tests.builders import group, job
 from tests.fakes.scheduler_cluster import Cluster, web
+from tests.support.builders import group, job
 
 DATA = MountSpec(MountType.VOLUME, "/data", "data")
 SHARED = MountSpec(MountType.VOLUME, "/data", "data", shared=True)

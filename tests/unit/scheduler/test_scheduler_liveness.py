@@ -16,7 +16,7 @@ from cube.scheduler.liveness import (
     Verdict,
     brake_of,
 )
-from tests.builders import facts
+from tests.support.builders import facts
 
 READY, SUSPECT, DOWN = NodeStatus.READY, NodeStatus.SUSPECT, NodeStatus.DOWN
 LEADER = NodeId("id-n0")

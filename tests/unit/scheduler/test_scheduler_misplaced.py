@@ -29,8 +29,8 @@ from cube.model.reasons import StopReason
 from cube.model.resources import Resources
 from cube.model.task import Task
 from cube.scheduler.why.explain import explain
-from tests.builders import facts, group, job
 from tests.fakes.scheduler_cluster import Cluster, web
+from tests.support.builders import facts, group, job
 
 MIN_MS = 10_000
 

@@ -12,8 +12,8 @@ from cube.model.deployment import DeploymentStatus
 from cube.model.job import JobType, RestartCondition, RestartPolicy, UpdatePolicy
 from cube.model.lifecycle import NodeStatus
 from cube.scheduler.why.explain import explain
-from tests.builders import group, job
 from tests.fakes.scheduler_cluster import Cluster
+from tests.support.builders import group, job
 
 NEVER = RestartPolicy(RestartCondition.NEVER)
 

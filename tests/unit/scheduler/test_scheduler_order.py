@@ -11,8 +11,8 @@ from cube.model.job import (
     PortSpec,
 )
 from cube.model.resources import Resources
-from tests.builders import facts, job
 from tests.fakes.scheduler_cluster import Cluster, one, web
+from tests.support.builders import facts, job
 
 # order, bounds, ports
 

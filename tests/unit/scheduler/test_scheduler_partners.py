@@ -8,8 +8,8 @@ import pytest
 from cube.model import commands as c
 from cube.model.job import DockerOptions, GroupSpec, JobType, MountSpec, MountType
 from cube.scheduler.why.explain import explain
-from tests.builders import group, job
 from tests.fakes.scheduler_cluster import Cluster
+from tests.support.builders import group, job
 
 DATA = MountSpec(MountType.VOLUME, "/data", "data")
 

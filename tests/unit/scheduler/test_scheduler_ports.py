@@ -6,8 +6,8 @@ from cube.model.cluster import ClusterState, Node
 from cube.model.job import PortSpec, Protocol
 from cube.scheduler.filters import Context, dynamic_ports
 from cube.scheduler.ports import PortBook
-from tests.builders import facts, group, job
 from tests.fakes.scheduler_cluster import Cluster
+from tests.support.builders import facts, group, job
 
 
 def node(name: str, host: str, first: int = 20000, last: int = 20002) -> Node:

@@ -11,8 +11,8 @@ from cube.model.resources import Resources
 from cube.model.task import Task
 from cube.scheduler.placement.preempt import PER_PLAN_MAX, VICTIMS_MAX
 from cube.scheduler.why.explain import explain
-from tests.builders import facts, job
 from tests.fakes.scheduler_cluster import Cluster, one
+from tests.support.builders import facts, job
 
 BIG = Resources(4000, 1, 0)
 HALF = Resources(2000, 1, 0)

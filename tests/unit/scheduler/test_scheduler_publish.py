@@ -11,8 +11,8 @@ from cube.model.job import JobSpec, PortSpec, Protocol, UpdateOrder, UpdatePolic
 from cube.model.network.addressing import Mesh, MeshKind, NetworkSettings
 from cube.model.task import TaskPort
 from cube.scheduler.ports import warnings
-from tests.builders import facts
 from tests.fakes.scheduler_cluster import Cluster, web
+from tests.support.builders import facts
 
 PORT = PortSpec(target=80, publish=8080)
 

@@ -31,9 +31,9 @@ from cube.scheduler.placement.rebalance import (
     all_moves,
     step,
 )
-from tests.builders import facts, group, job
-from tests.examples import examples
 from tests.fakes.scheduler_cluster import Cluster, one
+from tests.support.builders import facts, group, job
+from tests.support.examples import examples
 
 SMALL = Resources(500, 1 << 20, 0)
 

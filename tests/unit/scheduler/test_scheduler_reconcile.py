@@ -24,8 +24,8 @@ from cube.model.lifecycle import Desired, NodeStatus
 from cube.model.resources import Resources
 from cube.scheduler.plan_draft import Plan
 from cube.scheduler.why.explain import explain
-from tests.builders import facts, group, job
 from tests.fakes.scheduler_cluster import Cluster, one, web
+from tests.support.builders import facts, group, job
 
 # service
 

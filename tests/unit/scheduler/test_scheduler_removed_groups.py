@@ -21,8 +21,8 @@ from cube.model.job import (
 )
 from cube.model.resources import Resources
 from cube.model.task import Task
-from tests.builders import group, job
 from tests.fakes.scheduler_cluster import Cluster
+from tests.support.builders import group, job
 
 SETTLES_MS = 10_000
 CHECKS = (CheckSpec("up", CheckType.EXEC, command=("true",)),)

@@ -22,8 +22,8 @@ from cube.model.lifecycle import Desired, Health, TaskState
 from cube.model.outcome import Done, JobAccepted, Rejected
 from cube.model.task import Task
 from cube.scheduler.why.explain import explain
-from tests.builders import group, job
 from tests.fakes.scheduler_cluster import Cluster, web
+from tests.support.builders import group, job
 
 MIN_MS = 10_000
 START_FIRST = UpdatePolicy(order=UpdateOrder.START_FIRST)

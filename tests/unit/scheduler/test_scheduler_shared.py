@@ -6,9 +6,9 @@ from cube.model import commands as c
 from cube.model.job import GroupSpec, JobSpec, JobType, MountSpec, MountType
 from cube.model.resources import Resources
 from cube.scheduler.why.explain import explain
-from tests.builders import group, job
 from tests.fakes.scheduler_cluster import Cluster
-from tests.invariants import violations
+from tests.support.builders import group, job
+from tests.support.invariants import violations
 
 DATA = MountSpec(MountType.VOLUME, "/data", "data", shared=True)
 ALONE = MountSpec(MountType.VOLUME, "/data", "data")

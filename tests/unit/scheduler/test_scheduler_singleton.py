@@ -16,8 +16,8 @@ from cube.model.task import Task
 from cube.scheduler.liveness import Liveness
 from cube.scheduler.singleton import leased_slots
 from cube.scheduler.why.explain import explain
-from tests.builders import facts, group, job
 from tests.fakes.scheduler_cluster import Cluster, web
+from tests.support.builders import facts, group, job
 
 STOP = OnPartition.STOP
 # 30 s of lost_after and 10 s of stop_timeout, and the margin.

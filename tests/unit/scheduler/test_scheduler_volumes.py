@@ -12,8 +12,8 @@ from cube.model.outcome import PlanApplied
 from cube.model.resources import Resources
 from cube.scheduler.why.explain import explain
 from cube.statemachine.snapshot import digest, dump, load
-from tests.builders import facts, job
 from tests.fakes.scheduler_cluster import Cluster, one, web
+from tests.support.builders import facts, job
 
 
 def data(*names: str) -> tuple[MountSpec, ...]:

@@ -34,8 +34,8 @@ from cube.model.lifecycle import Health, NodeStatus, TaskState
 from cube.model.resources import Resources
 from cube.model.security.privileges import ALLOW
 from cube.scheduler.why.explain import explain
-from tests.builders import GIB, World, facts, group, job, job_spec
 from tests.fakes.scheduler_cluster import Cluster, one, web
+from tests.support.builders import GIB, World, facts, group, job, job_spec
 
 
 def why(cluster: Cluster, name: str = "web") -> list[Explanation]:

@@ -14,7 +14,7 @@ from cube.scheduler.plan import Scheduler
 from cube.scheduler.plan_draft import Plan
 from cube.scheduler.precheck import quick_look
 from cube.scheduler.reconcile import reconcile
-from tests.builders import GIB, Machine, facts, group, job
+from tests.support.builders import GIB, Machine, facts, group, job
 
 
 def looks_at(monkeypatch: pytest.MonkeyPatch, tasks: int) -> None:

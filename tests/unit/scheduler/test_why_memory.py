@@ -8,7 +8,7 @@ from cube.cli.files.compose import in_its_words
 from cube.model.diagnostics.explain import Explanation
 from cube.model.lifecycle import Health, TaskState
 from cube.scheduler.why.explain import explain
-from tests.builders import World, job_spec
+from tests.support.builders import World, job_spec
 
 RUN = TaskState.RUNNING
 

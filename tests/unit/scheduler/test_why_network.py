@@ -8,8 +8,8 @@ from cube.model.cluster import port_key
 from cube.model.job import PortSpec, Protocol
 from cube.model.network.addressing import Mesh, MeshKind
 from cube.scheduler.why.explain import explain
-from tests.builders import job
 from tests.fakes.mesh_cluster import MeshCluster, container, mesh_facts
+from tests.support.builders import job
 
 WEB = PortSpec(target=80, publish=8080)
 

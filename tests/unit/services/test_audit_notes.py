@@ -23,10 +23,10 @@ from cube.model.errors import OutcomeUnknown, Unavailable
 from cube.model.events import AuditEvent
 from cube.model.ids import NodeId
 from cube.model.security.audit import AuditNote
-from tests.builders import World
 from tests.fakes.clock import FakeClock
 from tests.fakes.cluster import FakeCluster
-from tests.waiting import until
+from tests.support.builders import World
+from tests.support.waiting import until
 
 
 @contextlib.asynccontextmanager

@@ -17,9 +17,9 @@ from cube.model.ids import NodeId
 from cube.ports.backups import Backup, Encode
 from cube.ports.cluster import MemberStats, MemberView
 from cube.ports.log import RaftRole
-from tests.builders import START_MS, World, job_spec
 from tests.fakes.cluster import FakeCluster
-from tests.virtual_time import VirtualClock, run_virtual
+from tests.support.builders import START_MS, World, job_spec
+from tests.support.virtual_time import VirtualClock, run_virtual
 
 HOUR_S = 3_600
 

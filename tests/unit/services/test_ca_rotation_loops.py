@@ -18,7 +18,7 @@ from cube.ports.cluster import Proposed
 from cube.trust import ca_rotation
 from cube.trust.joining.keyring import rotation_step
 from tests.fakes.rotation_world import Member, World
-from tests.virtual_time import VirtualClock, run_virtual
+from tests.support.virtual_time import VirtualClock, run_virtual
 
 
 class Loops:

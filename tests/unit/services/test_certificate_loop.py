@@ -20,9 +20,9 @@ from cube.sites.certificate_loop import Leading, Means, keep_certificates
 from cube.sites.core.acme_interface import Reached
 from cube.sites.core.certificate_status import site_view
 from cube.sites.core.certificates import OrderNext, RestUntil, decide
-from tests.builders import Machine, group, job
 from tests.fakes.authority import FakeAuthority
 from tests.fakes.clock import FakeClock
+from tests.support.builders import Machine, group, job
 
 SHOP = "shop.example.com"
 SEAL = b"sealed "

@@ -20,8 +20,8 @@ from cube.worker import checks
 from cube.worker.checks import CheckAnswers, named, run_check
 from cube.worker.core.inputs import ProbeResult
 from cube.worker.core.instructions import Probe
-from tests.builders import World, job_spec
 from tests.fakes.clock import FakeClock
+from tests.support.builders import World, job_spec
 
 H, T, X = CheckType.HTTP, CheckType.TCP, CheckType.EXEC
 

@@ -20,9 +20,9 @@ from cube.model.job import CronSpec, JobType, Overlap
 from cube.model.lifecycle import GossipStatus
 from cube.ports.cluster import Proposed
 from cube.scheduler.liveness import Liveness
-from tests.builders import facts, group, job
 from tests.fakes.log import FakeLog, FakeLogCluster
-from tests.virtual_time import VirtualClock, run_virtual
+from tests.support.builders import facts, group, job
+from tests.support.virtual_time import VirtualClock, run_virtual
 
 ME = NodeId("id-n1")
 HOUR_MS = 3_600_000

@@ -15,10 +15,10 @@ from cube.model.errors import OutcomeUnknown, Unavailable
 from cube.model.ids import JobId
 from cube.model.job import CronSpec, JobType, Overlap
 from cube.model.lifecycle import TaskState
-from tests.builders import facts, group, job
 from tests.fakes.log import FakeLogCluster
 from tests.fakes.log_node import Leader
-from tests.virtual_time import VirtualClock, run_virtual
+from tests.support.builders import facts, group, job
+from tests.support.virtual_time import VirtualClock, run_virtual
 
 NAMES = ("n1", "n2", "n3")
 MINUTE_MS = 60_000

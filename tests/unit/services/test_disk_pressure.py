@@ -11,7 +11,7 @@ from cube.model import commands as c
 from cube.model.launch import DISK_FACT, DISK_SHORT, ROOT_FACT, DriverInfo
 from cube.scheduler.why.explain import explain
 from cube.worker.disk_pressure import DiskPressure
-from tests.builders import World, job_spec, node_facts
+from tests.support.builders import World, job_spec, node_facts
 
 GIB = 1 << 30
 

@@ -33,8 +33,8 @@ from cube.model.job import (
 from cube.model.lifecycle import NodeStatus
 from cube.model.outcome import JobAccepted, Rejected, RejectReason
 from cube.model.resources import Resources
-from tests.builders import facts, group, job
 from tests.fakes.scheduler_cluster import Cluster, one, web
+from tests.support.builders import facts, group, job
 
 
 def plan(cluster: Cluster, spec: JobSpec) -> DryRun:

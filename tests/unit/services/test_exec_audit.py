@@ -35,13 +35,13 @@ from cube.worker.exec_audit import (
     ExecTally,
 )
 from cube.worker.local_tasks import DriverTasks
-from tests.builders import World, job_spec
 from tests.fakes.clock import FakeClock
 from tests.fakes.cluster import FakeCluster
 from tests.fakes.driver import FakeDriver
 from tests.fakes.sessions import FakeSession
+from tests.support.builders import World, job_spec
+from tests.support.waiting import until
 from tests.unit.services.test_worker_loop import make_driver
-from tests.waiting import until
 
 ALICE = ExecCaller("token:0000000a", "operator", "alice", "10.0.0.9")
 ORDER = ExecOrder(argv=("mysql", "-pSECRET"), tty=True)

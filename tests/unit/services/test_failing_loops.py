@@ -10,11 +10,11 @@ from cube.cluster.state_feed import StateFeed
 from cube.model.diagnostics.explain import ExplanationKind
 from cube.ports.cluster import MemberStats, MemberView, failing
 from cube.ports.log import RaftRole
-from tests.builders import Machine, job
 from tests.fakes.log import FakeLog, FakeLogCluster
 from tests.fakes.log_node import Leader
-from tests.virtual_time import run_virtual
-from tests.waiting import until
+from tests.support.builders import Machine, job
+from tests.support.virtual_time import run_virtual
+from tests.support.waiting import until
 
 
 def test_who_could_not_lead_says_so_until_the_library_loads() -> None:

@@ -19,10 +19,10 @@ from cube.images.image_gc_loop import (
 from cube.model.errors import DriverFailed
 from cube.model.images.references import ImagePulled, ImageSeen
 from cube.model.lifecycle import TaskState
-from tests.builders import World, job_spec, node_facts
 from tests.fakes.gc_node import FULL_BYTES, GcNode
 from tests.fakes.images import SIZE_BYTES
-from tests.virtual_time import VirtualClock, run_virtual
+from tests.support.builders import World, job_spec, node_facts
+from tests.support.virtual_time import VirtualClock, run_virtual
 
 DAY_MS = 86_400_000
 

@@ -17,7 +17,7 @@ from cube.trust.joining.join import RETRY_MAX_S, Joiner
 from cube.trust.joining.record import RECORD, NodeRecord, Records
 from tests.fakes.disk import FakeDisk
 from tests.fakes.remote import FakeRemote
-from tests.virtual_time import run_virtual
+from tests.support.virtual_time import run_virtual
 
 A, B, C = NodeId("a"), NodeId("b"), NodeId("c")
 GRANT = JoinGrant(cluster_id="x", cluster_name="X", voters=("l:1",), gossip_seeds=("l:2",))

@@ -24,9 +24,9 @@ from cube.trust.joining.keyring import (
     rotate_keys,
     rotation_step,
 )
-from tests.builders import Machine, facts
 from tests.fakes.disk import FakeDisk
-from tests.virtual_time import run_virtual
+from tests.support.builders import Machine, facts
+from tests.support.virtual_time import run_virtual
 
 CLUSTER_KEY, ONE, TWO = b"c" * 32, b"1" * 32, b"2" * 32
 MINE = NodeKeys(cluster_key=CLUSTER_KEY, gossip_keys=(ONE,))

@@ -19,9 +19,9 @@ from cube.model.network.addressing import (
 )
 from cube.model.task import Task
 from cube.worker.launch_networks import LaunchNetworks
-from tests.builders import group, job
 from tests.fakes.mesh_cluster import ON, MeshCluster
 from tests.fakes.network import ME, World, in_mesh, networked, switched
+from tests.support.builders import group, job
 
 ASKED = LaunchNetwork(("db",), ("shop",))
 

@@ -7,8 +7,8 @@ from hypothesis import given
 
 from cube.cluster.leader_clock import DOUBT_MS, LeaderClock
 from cube.model.cluster import TIME_OFF_MS
-from tests.builders import START_MS
 from tests.fakes.clock import FakeClock
+from tests.support.builders import START_MS
 
 HOUR_MS = 3_600_000
 

@@ -23,11 +23,11 @@ from cube.ports.log import LogStatus
 from cube.scheduler.agenda import Agenda
 from cube.scheduler.liveness import brake_of
 from cube.scheduler.why.explain import explain
-from tests.builders import facts, group, job
 from tests.fakes.log import FakeLog, FakeLogCluster
 from tests.fakes.log_node import Leader
-from tests.virtual_time import VirtualClock, run_virtual
-from tests.waiting import until
+from tests.support.builders import facts, group, job
+from tests.support.virtual_time import VirtualClock, run_virtual
+from tests.support.waiting import until
 
 ME = NodeId("id-n1")
 

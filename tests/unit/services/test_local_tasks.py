@@ -12,12 +12,12 @@ from cube.model.launch import TaskStats
 from cube.model.sessions import ExecCaller, ExecOrder
 from cube.worker import local_tasks
 from cube.worker.local_tasks import DriverTasks
-from tests.builders import World, job_spec
 from tests.fakes.clock import FakeClock
 from tests.fakes.driver import FakeDriver
 from tests.fakes.sessions import FakeSession
+from tests.support.builders import World, job_spec
+from tests.support.waiting import until
 from tests.unit.services.test_worker_loop import make_driver
-from tests.waiting import until
 
 ORDER = ExecOrder(argv=("hang",))
 SOMEBODY = ExecCaller("somebody")

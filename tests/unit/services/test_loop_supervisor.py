@@ -7,7 +7,7 @@ import logging
 import pytest
 
 from cube.asyncutil.loop_supervisor import CALM_S, RESTART_MAX_S, LoopSupervisor
-from tests.virtual_time import run_virtual
+from tests.support.virtual_time import run_virtual
 
 
 def test_a_loop_that_dies_is_told_of_and_begun_again_ever_more_slowly(

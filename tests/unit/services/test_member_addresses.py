@@ -9,7 +9,7 @@ from cube.gossip.effects import MemberChanged
 from cube.gossip.member import Member
 from cube.model import commands as c
 from cube.model.ids import NodeId
-from tests.builders import commit, facts
+from tests.support.builders import commit, facts
 
 
 def heard(place: str) -> Member:

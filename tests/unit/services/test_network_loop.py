@@ -12,10 +12,10 @@ from cube.model.job import DriverName, PortSpec, Protocol
 from cube.model.network.addressing import NetworkSettings
 from cube.model.restarts import AnnounceRestart
 from cube.network.network_loop import STANDS_S
-from tests.builders import group, job
 from tests.fakes.mesh_cluster import ON, container
 from tests.fakes.network import World, networked, switched
-from tests.virtual_time import run_virtual
+from tests.support.builders import group, job
+from tests.support.virtual_time import run_virtual
 
 
 async def standing(world: World) -> None:

@@ -11,11 +11,11 @@ from cube.model.errors import DriverFailed
 from cube.model.images.references import ImageSeen
 from cube.model.lifecycle import TaskState
 from cube.worker.node_gc import CLEAN_S, NOT_YET, REMEMBERED
-from tests.builders import job_spec
 from tests.fakes.driver import FakeDriver
 from tests.fakes.gc_node import CLUSTER, FULL_BYTES, N1, GcNode
 from tests.fakes.images import SIZE_BYTES
-from tests.virtual_time import run_virtual
+from tests.support.builders import job_spec
+from tests.support.virtual_time import run_virtual
 
 DAY_MS = 86_400_000
 

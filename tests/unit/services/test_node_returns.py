@@ -15,9 +15,9 @@ from cube.model.job import DriverName, GroupSpec
 from cube.model.lifecycle import NodeStatus, TaskState
 from cube.model.resources import Resources
 from cube.model.task import Task
-from tests.builders import GIB, facts, group, job
 from tests.fakes.worker_world import NODE, VirtualCluster, World, in_world
-from tests.invariants import violations
+from tests.support.builders import GIB, facts, group, job
+from tests.support.invariants import violations
 
 COUNT = 4
 B = NodeId("id-b")

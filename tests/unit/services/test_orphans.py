@@ -12,8 +12,8 @@ import pytest
 from cube.model.errors import DriverFailed
 from cube.model.ids import NodeId
 from cube.worker.orphans import LOOK_S, Orphans
-from tests.builders import Machine
-from tests.virtual_time import run_virtual
+from tests.support.builders import Machine
+from tests.support.virtual_time import run_virtual
 
 ME, ONE, OTHER = NodeId("me"), NodeId("one"), NodeId("other")
 

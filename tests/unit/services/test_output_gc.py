@@ -9,8 +9,8 @@ from cube.model.errors import DriverFailed
 from cube.model.ids import TaskId
 from cube.ports.driver import Driver
 from cube.worker.output_gc import FIRST_S, LOOK_S, REMOVED_AT_ONCE_MAX, OutputGc
-from tests.builders import World, job_spec
-from tests.virtual_time import run_virtual
+from tests.support.builders import World, job_spec
+from tests.support.virtual_time import run_virtual
 
 
 class Keeper:

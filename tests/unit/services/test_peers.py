@@ -30,13 +30,13 @@ from cube.trust.adapters.envelope import open_envelope
 from cube.trust.joining.certificates import EnrolDesk
 from cube.trust.joining.keyring import Keyring
 from cube.worker.local_tasks import DriverTasks
-from tests.builders import facts
 from tests.fakes.cluster import FakeNodeGc
 from tests.fakes.disk import FakeDisk
 from tests.fakes.log import FakeLog, FakeLogCluster
 from tests.fakes.log_node import LogNode
 from tests.fakes.remote import FakeRemote
-from tests.virtual_time import run_virtual
+from tests.support.builders import facts
+from tests.support.virtual_time import run_virtual
 
 ME = NodeId("id-n1")
 

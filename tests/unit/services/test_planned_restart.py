@@ -17,14 +17,14 @@ from cube.model.resources import Resources
 from cube.model.restarts import AWAY_MS_MAX, AnnounceRestart
 from cube.scheduler.why.explain import explain
 from cube.scheduler.why.nodes import restarts
-from tests.builders import TERM, World, facts, group, job, job_spec
 from tests.fakes.cluster import FakeCluster
 from tests.fakes.log_node import Leader
 from tests.fakes.scheduler_cluster import Cluster, web
-from tests.invariants import violations
+from tests.support.builders import TERM, World, facts, group, job, job_spec
+from tests.support.invariants import violations
+from tests.support.virtual_time import run_virtual
+from tests.support.waiting import until
 from tests.unit.services.test_leader_loop import leading
-from tests.virtual_time import run_virtual
-from tests.waiting import until
 
 N2 = NodeId("id-n2")
 MINUTE_MS = 60_000

@@ -19,11 +19,11 @@ from cube.ports.log import Committed
 from cube.scheduler import agenda
 from cube.scheduler.plan import Scheduler
 from cube.scheduler.plan_draft import Plan
-from tests.builders import facts, job
 from tests.fakes.log import FakeLog
 from tests.fakes.log_node import Leader
+from tests.support.builders import facts, job
+from tests.support.waiting import until
 from tests.unit.services.test_leader_loop import ME, leading
-from tests.waiting import until
 
 
 class SlowLog(FakeLog):

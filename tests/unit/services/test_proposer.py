@@ -17,9 +17,9 @@ from cube.model.errors import OutcomeUnknown, Unavailable
 from cube.model.ids import CommandId, JobId
 from cube.model.outcome import Done, JobAccepted, Rejected, RejectReason
 from cube.ports.log import ENTRY_BYTES_MAX, Committed, LogStatus, LogStopped, RaftRole
-from tests.builders import job
 from tests.fakes.log import FakeLog, FakeLogCluster
-from tests.virtual_time import VirtualClock, run_virtual
+from tests.support.builders import job
+from tests.support.virtual_time import VirtualClock, run_virtual
 
 TIMEOUT_MS = 5_000
 STATUS = LogStatus(RaftRole.VOTER, 2, "a:1", 0, 0, (), True, True)

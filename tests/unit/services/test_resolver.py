@@ -11,7 +11,7 @@ from cube.network.core.dns_interface import Answer
 from cube.network.resolver import Resolver
 from tests.fakes.mesh_cluster import ON
 from tests.fakes.network import World, networked
-from tests.virtual_time import run_virtual
+from tests.support.virtual_time import run_virtual
 
 
 def question(name: str) -> bytes:

@@ -20,13 +20,13 @@ from cube.model.storage.stored_values import StoredKind
 from cube.sites import site_loop
 from cube.sites.adapters.site_certificates import X509SiteCertificates
 from cube.sites.site_loop import SiteLoop
-from tests.builders import job
 from tests.fakes.clock import FakeClock
 from tests.fakes.keys import stored_values
 from tests.fakes.mesh_cluster import MeshCluster, container
 from tests.fakes.site_proxy import FakeSiteProxy
-from tests.site_certificates import signed
-from tests.waiting import until
+from tests.support.builders import job
+from tests.support.site_certificates import signed
+from tests.support.waiting import until
 
 
 class World:

@@ -35,9 +35,9 @@ from cube.ports.cluster import (
 from cube.ports.remote import Redirected
 from cube.trust.joining.registration import LOOK_S, RETRY_MAX_S, Registration
 from cube.worker.lease_keeper import LeaseKeeper
-from tests.builders import facts
 from tests.fakes.remote import FakeRemote
-from tests.virtual_time import VirtualClock, run_virtual
+from tests.support.builders import facts
+from tests.support.virtual_time import VirtualClock, run_virtual
 
 ME = NodeId("id-n1")
 

@@ -16,7 +16,7 @@ from cube.model.encoding.codec import encode_command
 from cube.model.errors import BadPacket
 from cube.model.ids import CommandId, JobId, NodeId
 from cube.model.outcome import JobAccepted, Rejected, RejectReason
-from tests.builders import commit, facts, job
+from tests.support.builders import commit, facts, job
 
 NEWEST = 1 << 40  # above the number of any event: all of an entry was seen
 

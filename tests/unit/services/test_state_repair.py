@@ -23,10 +23,10 @@ from cube.ports.log import Log, Voter
 from cube.statemachine import snapshot
 from cube.statemachine.divergence import SPLIT_AFTER_MS, Judged
 from cube.statemachine.snapshot import digest
-from tests.builders import commit, facts
 from tests.fakes.clock import FakeClock
 from tests.fakes.disk import FakeDisk
 from tests.fakes.remote import FakeRemote
+from tests.support.builders import commit, facts
 
 EVERY = 10
 

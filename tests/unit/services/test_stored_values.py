@@ -22,9 +22,9 @@ from cube.model.storage.stored_values import (
 from cube.trust.adapters.envelope import open_envelope, seal_envelope
 from cube.trust.joining.keyring import Keyring
 from cube.trust.stored_values import StoredValues
-from tests.builders import Machine
 from tests.fakes.disk import FakeDisk
 from tests.fakes.keys import stored_values
+from tests.support.builders import Machine
 
 DB = StoredRef(StoredKind.SECRET, "db")
 CONF = StoredRef(StoredKind.CONFIG, "conf")

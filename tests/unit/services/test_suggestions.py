@@ -21,9 +21,9 @@ from cube.model.job import (
 from cube.model.launch import DISK_FACT, DISK_SHORT, DriverInfo
 from cube.model.lifecycle import NodeStatus
 from cube.model.resources import Resources
-from tests.builders import GIB, facts, group, job
 from tests.fakes.scheduler_cluster import Cluster, one, web
 from tests.property.test_remedy_properties import check
+from tests.support.builders import GIB, facts, group, job
 
 MIB = 1 << 20
 DISK = Constraint("node.labels.disk", Operator.EQ, "ssd")

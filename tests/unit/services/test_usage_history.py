@@ -13,8 +13,8 @@ from cube.model.lifecycle import TaskState
 from cube.model.task import Task
 from cube.worker import usage_history
 from cube.worker.usage_history import EVERY_MS, KEPT, UsageHistory
-from tests.builders import World, job_spec
-from tests.virtual_time import VirtualClock, run_virtual
+from tests.support.builders import World, job_spec
+from tests.support.virtual_time import VirtualClock, run_virtual
 
 
 async def nobody(_task: Task) -> TaskStats:

@@ -18,12 +18,12 @@ from cube.model.lifecycle import NodeStatus
 from cube.ports.cluster import LogRequest
 from cube.ports.log import RaftRole
 from cube.ports.remote import Redirected
-from tests.builders import facts
 from tests.fakes.log import FakeLogCluster
 from tests.fakes.log_node import LogNode
 from tests.fakes.remote import FakeRemote
-from tests.virtual_time import run_virtual
-from tests.waiting import until
+from tests.support.builders import facts
+from tests.support.virtual_time import run_virtual
+from tests.support.waiting import until
 
 GRACE_MS = 10_000
 

@@ -22,11 +22,11 @@ from cube.worker import worker_loop
 from cube.worker.core import inputs as i
 from cube.worker.driver_facts import DriverFacts
 from cube.worker.local_tasks import DriverTasks
-from tests import builders
 from tests.fakes.driver import FakeDriver, FakeHost
 from tests.fakes.worker_world import NODE, World
+from tests.support import builders
+from tests.support.virtual_time import VirtualClock, run_virtual
 from tests.unit.worker.test_worker_machine import make_task
-from tests.virtual_time import VirtualClock, run_virtual
 
 S = TaskState
 

@@ -8,7 +8,7 @@ import logging
 import pytest
 
 from tests.fakes.worker_world import World
-from tests.virtual_time import run_virtual
+from tests.support.virtual_time import run_virtual
 
 
 def test_an_absent_engine_is_said_once_and_its_loss_is_a_warning(

@@ -18,7 +18,7 @@ from cube.model.security.apps import AppAction, ChangeApp
 from cube.model.security.trust import TokenRole, secret_hash
 from cube.model.storage.stored_values import StoredKind
 from cube.statemachine.snapshot import dump, load
-from tests.builders import Machine, group, job
+from tests.support.builders import Machine, group, job
 
 SHOP = "token:0000000a"
 SHOP_DB = (s.MountSpec(s.MountType.VOLUME, "/d", "shop_db"),)

@@ -20,8 +20,8 @@ from cube.model.security.rotation import (
 from cube.model.security.trust import GossipKey
 from cube.model.storage.stored_values import StoredKind, StoredRef
 from cube.statemachine.snapshot import dump, load
-from tests.builders import Machine, facts
-from tests.invariants import violations
+from tests.support.builders import Machine, facts
+from tests.support.invariants import violations
 
 OLD, NEW = "0a0a0a0a", "0b0b0b0b"  # key ids
 HASH = b"h" * 32

@@ -21,8 +21,8 @@ from cube.model.outcome import Done, Outcome, Rejected, RejectReason
 from cube.model.storage.stored_values import StoredKind, StoredRef
 from cube.sites.core.certificates import OrderNext, RestUntil, decide
 from cube.statemachine.snapshot import dump, load
-from tests.builders import Machine, group, job
-from tests.invariants import violations
+from tests.support.builders import Machine, group, job
+from tests.support.invariants import violations
 
 NAME = "shop.example.com"
 

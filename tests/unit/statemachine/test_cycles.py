@@ -10,7 +10,7 @@ from cube.model.job import JobSpec
 from cube.model.outcome import JobAccepted, Rejected, RejectReason
 from cube.statemachine.handlers import cycles
 from cube.statemachine.handlers.cycles import PATH_SHOWN_MAX
-from tests.builders import Machine, group, job
+from tests.support.builders import Machine, group, job
 
 
 def waiting(name: str, **groups: str) -> JobSpec:

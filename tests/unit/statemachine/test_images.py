@@ -11,8 +11,8 @@ from cube.model.job import DriverName
 from cube.model.lifecycle import TaskState
 from cube.model.task import Task
 from cube.statemachine import snapshot
-from tests.builders import Machine, group, job
 from tests.fakes.cron_cluster import MINUTE_MS, Crontab, nightly
+from tests.support.builders import Machine, group, job
 
 ONE, TWO = (f"sha256:{digit * 64}" for digit in "12")
 IMAGE = "app:1"

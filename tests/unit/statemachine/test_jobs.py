@@ -19,8 +19,8 @@ from cube.model.outcome import (
     TaskStopped,
 )
 from cube.statemachine.handlers import jobs as jobs_module
-from tests.builders import Machine, group, job
-from tests.invariants import violations
+from tests.support.builders import Machine, group, job
+from tests.support.invariants import violations
 
 
 def named(machine: Machine, name: str) -> Job:

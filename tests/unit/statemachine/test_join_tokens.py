@@ -16,8 +16,8 @@ from cube.model.security.join_tokens import JOIN_TOKENS_MAX, JOIN_USES_MAX, join
 from cube.model.security.trust import GossipKey, TokenRecord, TokenRole
 from cube.statemachine.handlers.trust import LIFETIME_MS_MAX
 from cube.statemachine.snapshot import dump, load
-from tests.builders import Machine, facts
-from tests.invariants import violations
+from tests.support.builders import Machine, facts
+from tests.support.invariants import violations
 
 HASH, OTHER, OLD = b"h" * 32, b"o" * 32, b"p" * 32
 ID = join_token_id(HASH)

@@ -17,7 +17,7 @@ from cube.model.levels import LEVEL, SETTLED_MS, news_in, usable, versions
 from cube.model.lifecycle import Health, TaskState
 from cube.model.outcome import Done, Outcome, Rejected
 from cube.statemachine.snapshot import dump, load
-from tests.builders import Machine, facts, group, job
+from tests.support.builders import Machine, facts, group, job
 
 NEXT = LEVEL + 1
 

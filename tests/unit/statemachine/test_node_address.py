@@ -9,8 +9,8 @@ from cube.model import commands as c
 from cube.model.cluster import port_key
 from cube.model.job import DriverName, GroupSpec, JobType, PortSpec
 from cube.model.outcome import NodeRegistered, Rejected
-from tests.builders import Machine, facts, group, job
-from tests.invariants import violations
+from tests.support.builders import Machine, facts, group, job
+from tests.support.invariants import violations
 
 OLD, NEW = facts("n1").advertise, "10.9.9.9"
 

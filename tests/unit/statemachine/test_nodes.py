@@ -14,8 +14,8 @@ from cube.model.outcome import Done, NodeRegistered, Rejected, RejectReason
 from cube.model.resources import Resources
 from cube.statemachine import snapshot
 from cube.statemachine.handlers import nodes as nodes_module
-from tests.builders import Machine, facts, group, job
-from tests.invariants import violations
+from tests.support.builders import Machine, facts, group, job
+from tests.support.invariants import violations
 
 N1 = NodeId("id-n1")
 

@@ -18,10 +18,10 @@ import pytest
 from cube.model import commands as c
 from cube.statemachine.content import content_digest
 from cube.statemachine.snapshot import differences, digest, load
-from tests.invariants import violations
 from tests.property import histories
 from tests.releases.recording import read, record
 from tests.releases.supported import RELEASES
+from tests.support.invariants import violations
 
 OLDER = Path(__file__).with_name("older_log.xz")
 LOGS = {"before the first release": OLDER} | {one.version: one.log for one in RELEASES}

@@ -6,7 +6,7 @@ from cube.model import commands as c
 from cube.model.cluster import JobVersion
 from cube.model.deployment import DeploymentStatus, DeploymentStep
 from cube.model.ids import JobId
-from tests.builders import Machine, group, job
+from tests.support.builders import Machine, group, job
 
 
 class Shop(Machine):

@@ -9,8 +9,8 @@ from cube.model.ids import ClusterId, CommandId, JobId
 from cube.model.outcome import Done, JobAccepted, Rejected, RejectReason
 from cube.statemachine import apply as apply_module
 from cube.statemachine.snapshot import dump, load
-from tests.builders import Machine, job
-from tests.invariants import violations
+from tests.support.builders import Machine, job
+from tests.support.invariants import violations
 
 
 def test_the_oldest_outcome_goes_when_there_are_too_many(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -15,10 +15,10 @@ from cube.model.job import DockerOptions, DriverName, JobSpec, SecretRef
 from cube.model.outcome import Done, JobAccepted, Outcome
 from cube.model.storage.stored_values import StoredKind
 from cube.statemachine import snapshot
-from tests.builders import Machine, group, job
 from tests.fakes.cron_cluster import MINUTE_MS, Crontab, nightly
 from tests.fakes.scheduler_cluster import Cluster
-from tests.invariants import violations
+from tests.support.builders import Machine, group, job
+from tests.support.invariants import violations
 
 ONE, TWO, THREE = (f"sha256:{digit * 64}" for digit in "123")
 WEB, OUTSIDE = "shop/web:1", "postgres:17"

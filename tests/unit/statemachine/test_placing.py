@@ -12,8 +12,8 @@ from cube.model.job import CheckSpec, CheckType, GroupSpec, PortSpec, Protocol
 from cube.model.lifecycle import Desired, Health, NodeStatus, TaskState
 from cube.model.outcome import REFUSED_MAX, PlanApplied, Rejected, RejectReason
 from cube.model.resources import Resources
-from tests.builders import GIB, Machine, facts, group, job
-from tests.invariants import violations
+from tests.support.builders import GIB, Machine, facts, group, job
+from tests.support.invariants import violations
 
 N1 = NodeId("id-n1")
 

@@ -20,8 +20,8 @@ from cube.model.proxy_trust import RESERVED, is_trusted
 from cube.model.security.trust import TokenRole
 from cube.model.storage.stored_values import StoredKind
 from cube.sites.core.proxy_job import ACTOR, next_step
-from tests.builders import job
 from tests.fakes.mesh_cluster import MeshCluster, container
+from tests.support.builders import job
 
 DEPLOYER = "token:0000000d"
 

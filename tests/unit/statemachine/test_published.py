@@ -8,8 +8,8 @@ from cube.model.lifecycle import TaskState
 from cube.model.network.addressing import Mesh, MeshKind
 from cube.model.outcome import Outcome, PlanApplied, Rejected, RejectReason
 from cube.statemachine.snapshot import dump, load
-from tests.builders import Machine, facts, group, job
-from tests.invariants import violations
+from tests.support.builders import Machine, facts, group, job
+from tests.support.invariants import violations
 
 WEB = "groups.g.ports.http"
 

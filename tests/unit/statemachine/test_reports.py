@@ -11,8 +11,8 @@ from cube.model.job import CheckSpec, CheckType
 from cube.model.lifecycle import Desired, Health, NodeStatus, TaskState
 from cube.model.outcome import Done, PlanApplied
 from cube.model.task import HISTORY_MAX, Task
-from tests.builders import Machine, group, job
-from tests.invariants import violations
+from tests.support.builders import Machine, group, job
+from tests.support.invariants import violations
 
 N1, N2 = NodeId("id-n1"), NodeId("id-n2")
 CHECKED = group(checks=(CheckSpec(name="c", type=CheckType.EXEC, command=("true",)),))

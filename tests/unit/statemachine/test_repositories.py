@@ -11,8 +11,8 @@ from cube.model.job import DriverName
 from cube.model.outcome import Done, Rejected, RejectReason
 from cube.statemachine import snapshot
 from cube.statemachine.handlers import repositories
-from tests.builders import Machine, group, job
-from tests.invariants import violations
+from tests.support.builders import Machine, group, job
+from tests.support.invariants import violations
 
 
 def digest(number: int) -> str:

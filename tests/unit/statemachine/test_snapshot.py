@@ -10,7 +10,7 @@ from cube.model import commands as c
 from cube.model.ids import NodeId
 from cube.statemachine.content import content_digest
 from cube.statemachine.snapshot import Snapshot, differences, digest, dump, load
-from tests.builders import Machine, job
+from tests.support.builders import Machine, job
 
 
 def fields(machine: Machine) -> set[str]:

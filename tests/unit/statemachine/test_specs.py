@@ -11,9 +11,9 @@ from cube.model.job import GroupSpec, JobSpec
 from cube.model.outcome import JobAccepted, Outcome, Rejected, RejectReason
 from cube.statemachine.snapshot import digest, dump, load
 from cube.statemachine.specs import size_of
-from tests.builders import Machine, group, job
 from tests.fakes.cron_cluster import HOUR_MS, Crontab, nightly
-from tests.invariants import violations
+from tests.support.builders import Machine, group, job
+from tests.support.invariants import violations
 
 LIMIT = 40_000
 KB10 = "x" * 10_000

@@ -31,8 +31,8 @@ from cube.model.storage.stored_values import (
 )
 from cube.statemachine.handlers import stored as stored_machine
 from cube.statemachine.snapshot import dump, load
-from tests.builders import Machine, group, job
-from tests.invariants import violations
+from tests.support.builders import Machine, group, job
+from tests.support.invariants import violations
 
 SECRET, CONFIG = StoredKind.SECRET, StoredKind.CONFIG
 

@@ -10,7 +10,7 @@ from cube.model.ids import JobId, NodeId, TaskId
 from cube.model.tally import tally_of
 from cube.model.task_ids import JobTaskIds, TaskIdSet
 from cube.statemachine.tables import JobIds, NodeIds
-from tests.builders import Machine, group, job
+from tests.support.builders import Machine, group, job
 
 IDS = [TaskId(f"{n:016x}") for n in range(6)]
 STEPS = st.lists(

@@ -23,10 +23,10 @@ from cube.scheduler.cron import decided_again
 from cube.scheduler.plan import Scheduler
 from cube.statemachine.handlers.timekeeping import DUE, STAMPS, has_deadlines
 from cube.statemachine.snapshot import digest, dump, load
-from tests import builders
-from tests.builders import START_MS, job
 from tests.fakes.cron_cluster import HOUR_MS, MINUTE_MS, Crontab, nightly
-from tests.invariants import violations
+from tests.support import builders
+from tests.support.builders import START_MS, job
+from tests.support.invariants import violations
 
 HASH = b"h" * 32
 YEARS_MS = 73 * 365 * 24 * HOUR_MS

@@ -20,7 +20,7 @@ from cube.model.security.trust import (
 )
 from cube.statemachine.handlers import trust
 from cube.statemachine.snapshot import dump, load
-from tests.builders import START_MS, Machine, facts
+from tests.support.builders import START_MS, Machine, facts
 
 HASH = b"h" * 32
 OPERATOR = TokenRecord(id="00000000", hash=HASH, role=TokenRole.OPERATOR)

@@ -32,10 +32,10 @@ from cube.trust.adapters.tls import NodeTls
 from cube.trust.admission import Admission
 from cube.trust.joining.bootstrap import NewTrust, make_trust
 from cube.trust.joining.certificates import EnrolDesk
-from tests.builders import Machine
 from tests.fakes.clock import FakeClock
 from tests.fakes.cluster import FakeCluster
 from tests.fakes.keys import keyring
+from tests.support.builders import Machine
 
 CLUSTER, FIRST = ClusterId("cluster-1"), NodeId("first")
 CERTIFICATES = X509Certificates()

@@ -42,12 +42,12 @@ from cube.trust.joining.certificates import (
     Enrolment,
 )
 from cube.trust.joining.keyring import Keyring, first_gossip_key
-from tests.builders import Machine
 from tests.fakes.clock import FakeClock
 from tests.fakes.cluster import FakeCluster
 from tests.fakes.disk import FakeDisk
 from tests.fakes.keys import keyring
-from tests.virtual_time import run_virtual
+from tests.support.builders import Machine
+from tests.support.virtual_time import run_virtual
 
 CERTIFICATES = X509Certificates()
 KEYS = NodeKeys(cluster_key=b"c" * 32, gossip_keys=(b"g" * 32,))

@@ -21,9 +21,9 @@ from cube.gossip.seal import SEAL_BYTES_MAX, Seal
 from cube.model.errors import BadPacket, Unavailable
 from cube.model.ids import ClusterId, NodeId
 from cube.trust.adapters.gossip_seal import HEARD, SENDER_BYTES_MAX, AesSeal
-from tests.examples import examples
 from tests.fakes.disk import FakeDisk
 from tests.fakes.plain_seal import PlainSeal
+from tests.support.examples import examples
 
 CLUSTER = ClusterId("cluster-1")
 KEY, OTHER_KEY = b"k" * 32, b"o" * 32

@@ -12,7 +12,7 @@ from cube.model.ids import ClusterId, NodeId
 from cube.model.security.trust import BACKDATE_MS, NODE_CERTIFICATE_MS, NodeCertificate, NodeRole
 from cube.trust.joining import certificates
 from cube.trust.joining.certificates import Renewal
-from tests.virtual_time import VirtualClock, run_virtual
+from tests.support.virtual_time import VirtualClock, run_virtual
 
 DAY_S = 86_400
 

@@ -10,7 +10,7 @@ from cryptography import x509
 from cube.model.errors import BadPacket
 from cube.sites.adapters.site_certificates import PERIOD_MS, PERIODS, X509SiteCertificates
 from cube.trust.adapters.authority import read_node_certificate
-from tests.site_certificates import signed
+from tests.support.site_certificates import signed
 
 KEY = b"k" * 32
 NOW_MS = 1_800_000_000_000

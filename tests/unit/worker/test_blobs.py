@@ -31,7 +31,7 @@ from cube.model.diagnostics.node_gc import DiskRoom
 from cube.model.ids import NodeId
 from cube.model.images.repository import Blob
 from cube.model.lifecycle import NodeStatus
-from tests.builders import TERM, World, node_facts
+from tests.support.builders import TERM, World, node_facts
 
 NODES = [NodeId(f"node-{number}") for number in range(10)]
 DIGESTS = [f"sha256:{number:064x}" for number in range(600)]

@@ -20,7 +20,7 @@ from cube.model.lifecycle import Health, NodeStatus, TaskState
 from cube.statemachine.draft import Draft
 from tests.fakes.driver import FakeDriver, FakeHost
 from tests.fakes.worker_world import CLUSTER, NODE, World, history, in_world
-from tests.virtual_time import VirtualClock
+from tests.support.virtual_time import VirtualClock
 
 S = TaskState
 # The agent dies and comes back

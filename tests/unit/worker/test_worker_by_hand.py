@@ -7,7 +7,7 @@ from cube.model.job import RestartCondition, RestartPolicy
 from cube.model.lifecycle import RESTART_ASKED, Desired, TaskState
 from cube.worker.core.settings import WorkerSettings
 from tests.fakes.worker_world import NODE, World, in_world
-from tests.virtual_time import VirtualClock
+from tests.support.virtual_time import VirtualClock
 
 S = TaskState
 EXACT = WorkerSettings(loop_delay_ms=20)  # histories are to be exact

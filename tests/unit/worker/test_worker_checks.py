@@ -10,7 +10,7 @@ from cube.model.job import (
 )
 from cube.model.lifecycle import Health, TaskState
 from tests.fakes.worker_world import PORTS, World, in_world, tcp_check
-from tests.virtual_time import VirtualClock
+from tests.support.virtual_time import VirtualClock
 
 S = TaskState
 # Health

@@ -18,7 +18,7 @@ from cube.images.core.image_gc import (
 )
 from cube.model.diagnostics.node_gc import DiskRoom, ImageVerdict
 from cube.model.images.references import ImagePulled, ImageSeen, canonical, repository
-from tests.examples import examples
+from tests.support.examples import examples
 
 DAY_MS = 86_400_000
 NOW_MS = 100 * DAY_MS

@@ -14,7 +14,7 @@ from cube.worker.core.endings import cause_of
 from cube.worker.core.inputs import AssignedTask
 from cube.worker.core.settings import WorkerSettings
 from tests.fakes.worker_world import NODE, World, in_world
-from tests.virtual_time import VirtualClock
+from tests.support.virtual_time import VirtualClock
 
 S = TaskState
 EXACT = WorkerSettings(loop_delay_ms=20)  # histories are to be exact

@@ -10,7 +10,7 @@ from cube.model.job import OnPartition, RestartPolicy
 from cube.model.launch import LaunchLease, RunState
 from cube.model.lifecycle import NodeStatus, TaskState
 from tests.fakes.worker_world import NODE, World, history, in_world
-from tests.virtual_time import VirtualClock
+from tests.support.virtual_time import VirtualClock
 
 LOST_AFTER_MS = 5_000
 STOP_TIMEOUT_MS = 3_000

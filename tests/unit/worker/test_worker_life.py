@@ -18,7 +18,7 @@ from cube.worker.core.local_task import Phase
 from cube.worker.core.settings import WorkerSettings
 from tests.fakes.driver import FakeDriver, FakeHost
 from tests.fakes.worker_world import CLUSTER, NODE, PORTS, World, in_world, tcp_check
-from tests.virtual_time import VirtualClock
+from tests.support.virtual_time import VirtualClock
 
 S = TaskState
 # Attempts

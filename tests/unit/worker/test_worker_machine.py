@@ -17,7 +17,7 @@ from cube.worker.core import inputs as i
 from cube.worker.core import instructions as do
 from cube.worker.core.machine import Worker
 from cube.worker.core.settings import WorkerSettings
-from tests import builders
+from tests.support import builders
 
 S = TaskState
 ID = TaskId("task-1")

@@ -6,9 +6,9 @@ from cube.model import commands as c
 from cube.model.ids import TaskId
 from cube.model.job import DockerOptions, DriverName
 from cube.model.lifecycle import PARTNER_CHANGED, TaskState
-from tests import builders
 from tests.fakes.worker_world import NODE, World, in_world
-from tests.virtual_time import VirtualClock
+from tests.support import builders
+from tests.support.virtual_time import VirtualClock
 
 S = TaskState
 

@@ -32,7 +32,7 @@ from cube.worker.core.health import (
 )
 from cube.worker.core.launch import LaunchRefused, LocalNode, build_launch
 from cube.worker.core.restart import Final, RestartAfter, after_end, restart_times, spread_ms
-from tests import builders
+from tests.support import builders
 from tests.unit.worker.test_worker_machine import make_task
 
 NODE = LocalNode(ClusterId("c"), NodeId("a"), "node-a", "10.0.0.1")

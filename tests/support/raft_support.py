@@ -20,12 +20,12 @@ from cube.ports.log import Log, RaftRole, Replica
 from cube.raft import PySyncObjLog, RaftSettings
 from tests.fakes.log import FakeLog, FakeLogCluster
 from tests.fakes.remote import FakeRemote
-from tests.ports import free_port
-from tests.raft_tls import Authority, MemberTls, Roster
 from tests.simulation.journal import Stored
 from tests.simulation.log import RaftLog
 from tests.simulation.raft import Wire
-from tests.waiting import until
+from tests.support.ports import free_port
+from tests.support.raft_tls import Authority, MemberTls, Roster
+from tests.support.waiting import until
 
 PROPOSE_MS = 5_000
 

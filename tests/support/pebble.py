@@ -22,7 +22,7 @@ from cryptography.hazmat.primitives import hashes, serialization
 from cryptography.hazmat.primitives.asymmetric import ec
 from cryptography.x509.oid import NameOID
 
-from tests.ports import free_ports
+from tests.support.ports import free_ports
 
 HOST = "127.0.0.1"
 WAIT_S = 30.0

@@ -7,7 +7,7 @@ import asyncio
 from collections.abc import Coroutine
 from typing import Any, TypeVar
 
-from tests.builders import START_MS  # the wall clock at loop time 0
+from tests.support.builders import START_MS  # the wall clock at loop time 0
 
 T = TypeVar("T")
 

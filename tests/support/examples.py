@@ -1,4 +1,4 @@
-"""The number of generated examples that a test tries. Each suite in tests/suites.py sets its scale."""
+"""The number of generated examples that a test tries. Each suite in tests/support/suites.py sets its scale."""
 
 from __future__ import annotations
 

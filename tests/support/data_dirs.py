@@ -14,7 +14,7 @@ from cube.raft.commands import encode_members, stamped, unstamped
 from cube.raft.directory import MemberFile, write_member
 from cube.raft.storage.journal import FileJournal
 from cube.trust.joining.record import NodeRecord
-from tests.builders import START_MS, facts, job_spec
+from tests.support.builders import START_MS, facts, job_spec
 
 CLUSTER = ClusterId("11111111-2222-4333-8444-555555555555")
 NAMES = ("n1", "n2", "n3")

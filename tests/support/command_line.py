@@ -21,7 +21,7 @@ from unittest import mock
 from cube.cli.root import run
 from tests.fakes.served import Served
 
-ROOT = Path(__file__).resolve().parents[1]
+ROOT = Path(__file__).resolve().parents[2]
 
 
 class Typed(io.StringIO):

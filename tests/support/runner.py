@@ -22,11 +22,11 @@ from pathlib import Path
 
 import psutil
 
-from tests.environment import restore_signals
 from tests.faults.networks import remove_stale_namespaces
-from tests.suites import ALL, CAMPAIGNS, QUICK, TESTS, Suite
+from tests.support.environment import restore_signals
+from tests.support.suites import ALL, CAMPAIGNS, QUICK, TESTS, Suite
 
-ROOT = Path(__file__).resolve().parents[1]
+ROOT = Path(__file__).resolve().parents[2]
 PR_SET_CHILD_SUBREAPER = 36
 STOP_SIGNALS = (signal.SIGINT, signal.SIGTERM, signal.SIGQUIT, signal.SIGHUP)
 EXCLUDING = ("--ignore", "--ignore-glob", "--deselect", "-k", "-m")  # their value selects no path

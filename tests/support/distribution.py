@@ -13,7 +13,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.ports import free_ports
+from tests.support.ports import free_ports
 
 WAIT_S = 30.0
 PROGRAMS = ("docker-registry", "skopeo")
