@@ -96,7 +96,7 @@ def engine(lab: Lab, host: int) -> Iterator[Any]:
         subprocess.run(start, check=True, capture_output=True)
         try:
             url = f"unix://{home}/e/docker.sock"
-            image = [sys.executable, "scripts/busybox-image", "--host", url]
+            image = [sys.executable, "scripts/tools/busybox-image", "--host", url]
             subprocess.run(image, check=True, capture_output=True)
             with contextlib.closing(docker.APIClient(base_url=url)) as client:
                 yield client

@@ -1,4 +1,4 @@
-"""Agents that die and return, and what of theirs and of others lives through it (scripts/adoption)."""
+"""Agents that die and return, and what of theirs and of others lives through it (scripts/campaigns/adoption)."""
 
 from __future__ import annotations
 

@@ -57,7 +57,7 @@ def test_the_examples_of_the_page_run_and_answer_as_it_says(
 
 
 def test_no_request_gets_what_the_document_does_not_say(target: fuzz.Target) -> None:
-    """`scripts/fuzz-api` tries more."""
+    """`scripts/campaigns/fuzz-api` tries more."""
     tried = fuzz.Fuzz(target, examples(30) // 10)
     tried.run()
     assert tried.faults == {}

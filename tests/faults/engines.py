@@ -32,7 +32,7 @@ class HostsWithEngines(Hosts):
         try:
             for number in range(1, count + 1):
                 self.start_engine(number)
-                _script(["scripts/busybox-image", "--host", self.engine(number)])
+                _script(["scripts/tools/busybox-image", "--host", self.engine(number)])
         except BaseException:
             self.close()
             raise

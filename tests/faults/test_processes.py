@@ -1,5 +1,5 @@
 """Agents are killed and stopped while clients use jobs as registers: what clients were told is
-linearizable, and everybody agrees in the end. scripts/faults does as many rounds as asked."""
+linearizable, and everybody agrees in the end. scripts/campaigns/faults does as many rounds as asked."""
 
 from __future__ import annotations
 

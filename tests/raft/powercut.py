@@ -1,5 +1,5 @@
 """One power cut: a cluster of processes on disks of their own, under load, and what must be true
-afterwards. The tests do each kind once; scripts/powercut does many.
+afterwards. The tests do each kind once; scripts/campaigns/powercut does many.
 
 What is acknowledged is noted by the parent when it hears of it; terms and votes are noted when a
 member says them, by reading its messages' terms in its status.

@@ -1,5 +1,5 @@
 """The power goes, on one node or on all at once: nothing acknowledged is lost, no term or vote goes
-back. One round of each kind here; scripts/powercut does as many as asked."""
+back. One round of each kind here; scripts/campaigns/powercut does as many as asked."""
 
 from __future__ import annotations
 

@@ -1,5 +1,5 @@
 """Each attack of the table does not get what it wants, and the cluster bears it. Three real agents as root,
-with TLS; the same as scripts/attack."""
+with TLS; the same as scripts/campaigns/attack."""
 
 from __future__ import annotations
 

@@ -12,6 +12,6 @@ network, hosts (disk, engine, clock) and the log: a small Raft that keeps the co
     users, jobs, operators    what people do: with which jobs, and with the hosts
     faults      what goes wrong
     watch, schedules, settled    what must be true at every moment, and once nothing fails any more
-    scenario    one seed's story; scripts/simulate plays them
+    scenario    one seed's story; scripts/campaigns/simulate plays them
     planted     old faults, put back to see them found
 """

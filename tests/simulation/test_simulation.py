@@ -16,14 +16,14 @@ SIMULATE = Path(__file__).parent.parent.parent / "scripts" / "simulate"
 FAILED = 1
 SEEDS_MAX = 20  # most bugs need one seed, some half a dozen
 BUSY_SEEDS = (3,)
-# Every seed that has ever failed, as arguments of scripts/simulate. Never remove one.
+# Every seed that has ever failed, as arguments of scripts/campaigns/simulate. Never remove one.
 FAILED_BEFORE = (
     "--seed 70009",  # `cube node rm` through a node that was behind let two singletons run
 )
 
 
 def simulate(*arguments: object) -> tuple[int, dict[str, Any], str]:
-    """Return the exit code, summary and failure report of scripts/simulate.
+    """Return the exit code, summary and failure report of scripts/campaigns/simulate.
 
     It runs in its own process, because planted bugs patch Cube and the hash seed must be fixed.
     """

@@ -11,7 +11,11 @@ import pytest
 PAGES = {
     page: found
     for page in sorted((Path(__file__).parents[2] / "docs").glob("*.md"))
-    if (found := re.search(r"(?s)<!-- from (\S+): scripts/references -->\n(.*)", page.read_text()))
+    if (
+        found := re.search(
+            r"(?s)<!-- from (\S+): scripts/tools/references -->\n(.*)", page.read_text()
+        )
+    )
 }
 
 
@@ -23,5 +27,5 @@ def test_there_are_such_pages() -> None:
 def test_the_tables_are_up_to_date(page: Path) -> None:
     module, tables = PAGES[page].groups()
     assert tables.strip() == importlib.import_module(module).reference().strip(), (
-        "run scripts/references"
+        "run scripts/tools/references"
     )

@@ -36,7 +36,7 @@ def test_every_promise_names_a_test() -> None:
 
 
 def test_its_table_is_of_the_attacks_that_there_are() -> None:
-    """`scripts/attack` prints it anew."""
+    """`scripts/campaigns/attack` prints it anew."""
     table = PAGE.partition("## What was tried\n")[2]
     for attack in ATTACKS:
         assert f"| {attack.who} | {attack.wants} |" in table, attack.name

@@ -35,7 +35,7 @@ requires. Deployers may also do what viewers may, and operators everything. A cl
 the dashboard; `/v2/`, the image registry, which follows the OCI distribution specification. `/tasks`, \
 `/nodes` and `/stats` are the API of the book on Cube, in its spelling.
 """
-EXAMPLES = Path(__file__).parent / "examples.json"  # written by scripts/api-examples
+EXAMPLES = Path(__file__).parent / "examples.json"  # written by scripts/tools/api-examples
 _OTHERS = ("/v1/internal/", "/v2/", "/ui", "/.well-known/")
 EVENTS = "text/event-stream"
 _RESET: Schema = {

@@ -145,10 +145,10 @@ def test_every_example_is_valid(path: str, method: str, operation: dict[str, Any
 
 
 async def test_the_examples_are_what_the_api_answers() -> None:
-    """`scripts/api-examples` writes them anew."""
+    """`scripts/tools/api-examples` writes them anew."""
     told = await story.tell()
     kept = msgspec.json.decode(EXAMPLES.read_bytes())
-    assert told == kept, "scripts/api-examples writes them anew"
+    assert told == kept, "scripts/tools/api-examples writes them anew"
 
 
 async def test_it_is_for_everybody_and_sent_once() -> None:

@@ -82,4 +82,6 @@ def test_each_vendored_file_is_recorded() -> None:
 
 @pytest.mark.parametrize(("name", "digest"), _recorded())
 def test_vendored_files_are_as_recorded(name: str, digest: str) -> None:
-    assert hashlib.sha256((VENDOR / name).read_bytes()).hexdigest() == digest, "scripts/vendor"
+    assert hashlib.sha256((VENDOR / name).read_bytes()).hexdigest() == digest, (
+        "scripts/tools/vendor"
+    )
