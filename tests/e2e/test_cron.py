@@ -1,6 +1,6 @@
 """A cron job on real agents: runs go on over the leader's death, and are in the history once.
 
-Leaders that change at each moment around due times: tests/unit/services/test_cron_leaders.py.
+Leaders that change at each moment around due times: tests/unit/manager/test_cron_leaders.py.
 """
 
 from __future__ import annotations

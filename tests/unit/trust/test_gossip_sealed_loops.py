@@ -18,7 +18,7 @@ from cube.trust.adapters.gossip_seal import AesSeal
 from tests.fakes.disk import FakeDisk
 from tests.fakes.memory_net import MemoryNet
 from tests.support.waiting import until
-from tests.unit.test_gossip_loop import FAST
+from tests.unit.cluster.test_gossip_loop import FAST
 
 ALIVE = MemberState.ALIVE
 KEY, NEXT_KEY = b"k" * 32, b"n" * 32

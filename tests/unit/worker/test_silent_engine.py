@@ -12,7 +12,7 @@ from cube.model.launch import DriverInfo
 from tests.fakes.log import FakeLogCluster
 from tests.fakes.scheduler_cluster import Cluster, web
 from tests.support.virtual_time import run_virtual
-from tests.unit.services.test_peers import Node
+from tests.unit.agent.test_peers import Node
 
 
 def test_running_tasks_of_a_silent_engine_are_a_warning_and_a_reason() -> None:

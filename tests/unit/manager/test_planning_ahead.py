@@ -23,7 +23,7 @@ from tests.fakes.log import FakeLog
 from tests.fakes.log_node import Leader
 from tests.support.builders import facts, job
 from tests.support.waiting import until
-from tests.unit.services.test_leader_loop import ME, leading
+from tests.unit.manager.test_leader_loop import ME, leading
 
 
 class SlowLog(FakeLog):

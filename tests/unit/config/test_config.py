@@ -20,7 +20,7 @@ from cube.model.resources import Resources
 from cube.raft.settings import RaftSettings
 from tests.support.examples import examples
 
-EXAMPLE = Path(__file__).parents[2] / "cluster.example.toml"
+EXAMPLE = Path(__file__).parents[3] / "cluster.example.toml"
 DEFAULT = build({}, {}, {})
 TOKEN = f"CUBE-1-{'a' * 64}-{'b' * 32}"
 

@@ -24,7 +24,7 @@ from tests.support.builders import TERM, World, facts, group, job, job_spec
 from tests.support.invariants import violations
 from tests.support.virtual_time import run_virtual
 from tests.support.waiting import until
-from tests.unit.services.test_leader_loop import leading
+from tests.unit.manager.test_leader_loop import leading
 
 N2 = NodeId("id-n2")
 MINUTE_MS = 60_000
