@@ -192,7 +192,8 @@ class _Handler(BaseHTTPRequestHandler):
             connection.close()
 
     def _is_from_page(self) -> bool:
-        """Of any site, in a browser of this user: see cube.api.security.browsers.check_browser. No engine is one."""
+        """Of any site, in a browser of this user: see cube.api.security.browsers.check_browser.
+        No engine is one."""
         is_other = self.headers.get("Host") != f"127.0.0.1:{self.server.server_address[1]}"
         return is_other or "Origin" in self.headers or "Sec-Fetch-Site" in self.headers
 

@@ -1,5 +1,6 @@
 """The cluster's blobs, as this node has them or gets them: ports.blobs.ClusterBlobs, and what other nodes
-ask of it about them (ports.blob_parts.BlobServer). Where they lie is decided in cube.images.core.blob_placement."""
+ask of it about them (ports.blob_parts.BlobServer). Where they lie is decided in
+cube.images.core.blob_placement."""
 
 from __future__ import annotations
 

@@ -82,7 +82,8 @@ __all__ = ["NAME", "NAME_ACCEPTED", "SYNONYMS", "read_group"]
 _USER = re.compile(r"[A-Za-z0-9_][A-Za-z0-9_.-]{0,62}\$?(:[A-Za-z0-9_][A-Za-z0-9_.-]{0,62})?")
 _DEPENDENCY = re.compile(rf"({NAME.pattern}/)?{NAME.pattern}")
 _ENV_NAME = re.compile(r"[^\s=\x00-\x1f\x7f]+")
-# What Cube itself sets (cube/worker/core/launch.py): a group that could override these would lie to its tasks.
+# What Cube itself sets (cube/worker/core/launch.py): a group that could override these would lie
+# to its tasks.
 _ENV_RESERVED = re.compile(
     r"CUBE_(JOB|GROUP|TASK_ID|TASK_NAME|SLOT|JOB_VERSION|NODE|FENCE|(SECRETS|CONFIGS)_DIR|(PORT|HOST_PORT|ADDR|SERVICE)_.*)"
 )

@@ -101,7 +101,8 @@ class ExecEvent(msgspec.Struct, frozen=True, tag="exec", tag_field="topic"):
 
 
 class AuditEvent(msgspec.Struct, frozen=True, kw_only=True, tag="audit", tag_field="topic"):
-    """Somebody wrote through the API, or tried to. See model.security.audit; the message has it as a sentence.
+    """Somebody wrote through the API, or tried to. See model.security.audit; the message has it
+    as a sentence.
     `name`: what it was about. `token`: how its token is described."""
 
     kind: str  # done | refused | unknown

@@ -323,7 +323,8 @@ class GroupSpec(msgspec.Struct, frozen=True):
     everywhere: bool = (
         False  # of a service: one task on each node that suits; `count` means nothing
     )
-    # Variables beside `env` whose value is a service's address (cube.model.network.service_names): `db.5432`.
+    # Variables beside `env` whose value is a service's address
+    # (cube.model.network.service_names): `db.5432`.
     env_services: dict[str, str] = {}
 
     @property

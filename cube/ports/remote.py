@@ -39,7 +39,8 @@ class RemoteNodes(Protocol):
         ...
 
     async def state(self, address: str) -> bytes:
-        """The node's state with all that was committed before, as cube.model.encoding.saved_state has it."""
+        """The node's state with all that was committed before, as
+        cube.model.encoding.saved_state has it."""
         ...
 
     async def bootstrap(self, address: str) -> BootstrapView: ...

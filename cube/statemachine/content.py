@@ -1,4 +1,5 @@
-"""The digest of what a state contains: see model.encoding.content. The bytes of a snapshot are no witness, since a
+"""The digest of what a state contains: see model.encoding.content. The bytes of a snapshot are
+no witness, since a
 release that has a field more writes it.
 """
 

@@ -1,6 +1,7 @@
 """The cluster goes over to another CA and another cluster key: this node's part, and the leader's.
 
-`cube.statemachine.handlers.rotation` says what each phase waits for. The new cluster key is in no log: nodes that
+`cube.statemachine.handlers.rotation` says what each phase waits for. The new cluster key is in
+no log: nodes that
 have it hand it to those that have not, at the address where the node is registered, once it has shown
 that it is this node. Nobody is given it for asking.
 """

@@ -344,7 +344,7 @@ class Processes:
     def __init__(self, directory: Path, *, has_tls: bool = False, **settings: Any) -> None:
         self.directory = directory
         self.authority = Authority() if has_tls else None
-        self.directory_of = lambda number: directory / str(number)
+        self.directory_of: Callable[[int], Path] = lambda number: directory / str(number)
         self.settings = settings
         self.all: list[Process] = []
 

@@ -18,7 +18,7 @@ from pathlib import Path
 
 import aiohttp
 import psutil
-from bench_raft import MemberTls
+from benches._raft_members import MemberTls
 
 from cube.agent.runtime.gc_tuning import keep_collections_short
 from cube.asyncutil.switch_interval import use_short_switch_interval

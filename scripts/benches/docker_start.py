@@ -190,7 +190,7 @@ def main(arguments: list[str]) -> dict[str, Any]:
             subprocess.run([*engine, "start", home], check=True, capture_output=True)
             host = f"unix://{home}/docker.sock"
         assert host is not None
-        image = [sys.executable, str(ROOT / "scripts" / "busybox-image"), "--host", host]
+        image = [sys.executable, str(ROOT / "scripts" / "tools" / "busybox-image"), "--host", host]
         subprocess.run(image, check=True, capture_output=True)
         with docker.APIClient(base_url=host) as client:
             version = client.version(api_version=False)["Version"]

@@ -5,7 +5,7 @@ Two comparisons:
 - `gateway`: one client program, HTTP/1.1 with JSON and base64 on kept connections, so many at a time
   as `clients` says, each sending the next put when the last is answered. etcd answers through its
   gRPC-JSON gateway; Cube's members through the same request and answer on aiohttp, in front of
-  nothing but the log (`/v3/kv/put` in bench_raft.py; Cube's own API checks and plans jobs:
+  nothing but the log (`/v3/kv/put` in _raft_members.py; Cube's own API checks and plans jobs:
   scripts/bench cluster).
 - `native`: etcd's own load generator over gRPC (`etcdctl check perf`: 1,000 clients, 1 KiB values,
   held at 15,000/s, 60 s) beside as many proposals of the same size in flight inside Cube's leader,
@@ -32,7 +32,7 @@ from collections.abc import AsyncIterator
 from pathlib import Path
 from typing import Any
 
-from bench_raft import SIZE, cluster_of, free_port, summary
+from benches._raft_members import SIZE, cluster_of, free_port, summary
 
 SECONDS = 4.0
 CELLS = ((1, 200), (8, 200), (64, 200), (64, 2_000))  # clients, bytes of a value

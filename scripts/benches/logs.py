@@ -136,7 +136,7 @@ def engine() -> Iterator[str]:
             subprocess.run(start, check=True, capture_output=True)
             host = f"unix://{home}/docker.sock"
         assert host is not None
-        image = [sys.executable, str(scripts / "busybox-image"), "--host", host]
+        image = [sys.executable, str(scripts / "tools" / "busybox-image"), "--host", host]
         subprocess.run(image, check=True, capture_output=True)
         yield host
     finally:

@@ -37,7 +37,7 @@ from typing import Any
 
 import psutil
 from aiohttp import web
-from bench_raft import Authority
+from benches._raft_members import Authority
 from benches._voters import TIMEOUT_MS, Member
 
 from cube.agent.cluster_view import ClusterView

@@ -17,7 +17,8 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
-from bench_raft import (
+from benches import cluster, etcd
+from benches._raft_members import (
     OPERATION_BYTES,
     SIZE,
     Process,
@@ -25,7 +26,6 @@ from bench_raft import (
     cluster_of,
     summary,
 )
-from benches import cluster, etcd
 
 # Of what is measured several times.
 RUNS_OF_ONE = 5

@@ -24,7 +24,7 @@ from typing import Any
 
 import immutables
 import msgspec
-from bench_raft import summary
+from benches._raft_members import summary
 
 from cube.agent.runtime.gc_tuning import keep_collections_short
 from cube.asyncutil.switch_interval import use_short_switch_interval

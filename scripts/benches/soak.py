@@ -1,6 +1,7 @@
 """What stays in an agent that is used for a while: log followers that break off, exec, API calls and
 changes of a job, on one real agent with the process driver. Objects and memory by the minute; at the end
-the garbage among what the agent has frozen (cube.agent.runtime.gc_tuning), which grows until it is collected.
+the garbage among what the agent has frozen (cube.agent.runtime.gc_tuning), which grows until it
+is collected.
 """
 
 from __future__ import annotations

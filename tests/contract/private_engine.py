@@ -22,7 +22,7 @@ SCRIPT = CHECKOUT / "scripts" / "test-engine"
 
 
 def add_image(host: str) -> None:
-    script = CHECKOUT / "scripts" / "busybox-image"
+    script = CHECKOUT / "scripts" / "tools" / "busybox-image"
     subprocess.run([sys.executable, script, "--host", host], check=True, capture_output=True)
 
 

@@ -1,4 +1,5 @@
-"""cube.sites.core.acme_interface.CertificateAuthority: the fake of the tests, and ACME with a real server."""
+"""cube.sites.core.acme_interface.CertificateAuthority: the fake of the tests, and ACME with a
+real server."""
 
 from __future__ import annotations
 

@@ -454,7 +454,7 @@ def test_a_supervisor_imports_next_to_nothing() -> None:
     modules = set(done.stdout.split())
     heavy = {"json", "re", "enum", "contextlib", "typing", "asyncio", "msgspec", "subprocess"}
     assert modules & heavy == set()
-    assert {name for name in modules if name.startswith("cube.adapters.")} == {
+    assert {name for name in modules if name.startswith("cube.drivers.")} == {
         "cube.drivers.process",
         *(
             f"cube.drivers.process.{name}"

@@ -1,4 +1,5 @@
-"""Agents that die and return, and what of theirs and of others lives through it (scripts/campaigns/adoption)."""
+"""Agents that die and return, and what of theirs and of others lives through it
+(scripts/campaigns/adoption)."""
 
 from __future__ import annotations
 

@@ -1,4 +1,5 @@
-"""A few rounds of scripts/campaigns/random-faults, so that it stays alive; the long runs are made by hand."""
+"""A few rounds of scripts/campaigns/random-faults, so that it stays alive; the long runs are
+made by hand."""
 
 from __future__ import annotations
 

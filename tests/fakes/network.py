@@ -20,7 +20,8 @@ from tests.support.builders import Machine, facts, job
 
 
 class FakeNetwork:
-    """cube.network.core.host_interface.Network. `wanted`: what is in force; None: nothing is. `refusal`: what
+    """cube.network.core.host_interface.Network. `wanted`: what is in force; None: nothing is.
+    `refusal`: what
     apply() says no with."""
 
     def __init__(self, mesh: Mesh | None = None) -> None:

@@ -1,4 +1,5 @@
-"""Members come and go while clients write. scripts/campaigns/faults churn does a hundred events and more."""
+"""Members come and go while clients write. scripts/campaigns/faults churn does a hundred events
+and more."""
 
 from __future__ import annotations
 

@@ -7,7 +7,7 @@ import sys
 from pathlib import Path
 from typing import Any
 
-_SCRIPT = Path(__file__).resolve().parents[2] / "scripts" / "bench_raft.py"
+_SCRIPT = Path(__file__).resolve().parents[2] / "scripts" / "benches" / "_raft_members.py"
 
 
 def _load() -> Any:

@@ -399,7 +399,7 @@ def test_a_command_that_cannot_leave_is_settled_at_once(ours: RaftNode) -> None:
 def missing_names() -> list[str]:
     """What member.py uses of the library's object, and this release has not."""
     source = Path(member.__file__).read_text()
-    names = re.findall(r"(?<!adapters\.)raft\.(\w+)", source)
+    names = re.findall(r"(?<!cube\.)raft\.(\w+)", source)
     names += [f"_SyncObj__{name}" for name in re.findall(r"_private\(\"(\w+)", source)]
     stock = StockCounter()
     return [name for name in names if not hasattr(stock, name)]
@@ -414,6 +414,6 @@ def test_every_private_name_in_use_exists_in_this_release(monkeypatch: pytest.Mo
 
 def test_only_one_module_uses_private_names() -> None:
     package = Path(member.__file__).parent
-    assert [path.name for path in package.glob("*.py") if "_SyncObj__" in path.read_text()] == [
+    assert [path.name for path in package.rglob("*.py") if "_SyncObj__" in path.read_text()] == [
         "member.py"
     ]

@@ -1,4 +1,5 @@
-"""The attacks, and what is said of each: one list for the tests, for scripts/campaigns/attack and for SECURITY.md."""
+"""The attacks, and what is said of each: one list for the tests, for scripts/campaigns/attack
+and for SECURITY.md."""
 
 from __future__ import annotations
 

@@ -12,7 +12,7 @@ import pytest
 
 from tests.simulation.planted import PLANTED
 
-SIMULATE = Path(__file__).parent.parent.parent / "scripts" / "simulate"
+SIMULATE = Path(__file__).parent.parent.parent / "scripts" / "campaigns" / "simulate"
 FAILED = 1
 SEEDS_MAX = 20  # most bugs need one seed, some half a dozen
 BUSY_SEEDS = (3,)

@@ -1,4 +1,5 @@
-"""The number of generated examples that a test tries. Each suite in tests/support/suites.py sets its scale."""
+"""The number of generated examples that a test tries. Each suite in tests/support/suites.py sets
+its scale."""
 
 from __future__ import annotations
 

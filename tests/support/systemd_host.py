@@ -1,7 +1,8 @@
 """Hosts with a systemd of their own, in namespaces: this machine's files below a layer that is thrown away,
 its network a host of tests.faults.networks. Needs root and Debian's systemd; a boot takes a second.
 
-Such a host has Cube where this machine has it (`CUBE`). scripts/tools/systemd-hosts makes some to look around in.
+Such a host has Cube where this machine has it (`CUBE`). scripts/tools/systemd-hosts makes some
+to look around in.
 """
 
 from __future__ import annotations

@@ -75,7 +75,7 @@ SHUTDOWN_MS = 100_000
 
 # When memory runs out the kernel shall take the task, not who tells of its end: as the kubelet has it
 # for what holds a pod together. Only root may ask for this; what a task has is in its order
-# (adapters/oom_score.py).
+# (cube/host/oom_score.py).
 OOM_SCORE_ADJ = b"-998"
 
 

@@ -1,4 +1,4 @@
-"""Which nodes have which blobs, and whom a node takes one from. Pure; services/blob_keeper acts on it.
+"""Which nodes have which blobs, and whom a node takes one from. Pure; images/blob_keeper acts on it.
 
 Nobody writes down where a blob lies: that follows from its digest and from the nodes there are.
 

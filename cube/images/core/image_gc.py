@@ -1,4 +1,4 @@
-"""Which images of this node may be removed. Pure, as the machine is; services/image_gc acts on it.
+"""Which images of this node may be removed. Pure, as the machine is; images/image_gc_loop acts on it.
 
 Only what a pull of Cube's own brought here is ever removed, and only under the names that Cube gave
 it: a further name is somebody's wish to keep it. What cannot be known for sure counts as use.

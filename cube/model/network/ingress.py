@@ -23,7 +23,7 @@ from cube.model.resources import Resources
 INGRESS_JOB = "cube-ingress"
 INGRESS_GROUP = "proxy"
 HTTP_PORT, HTTPS_PORT = 80, 443
-# In the proxy's container: the agent's files (read-only) and the admin socket (adapters.site_proxy).
+# In the proxy's container: the agent's files (read-only) and the admin socket (sites.adapters.caddy).
 DIRECTORY, ADMIN_DIRECTORY = "/run/cube", "/run/cube-admin"
 PROXY_UID = 69_999  # above the accounts of people and of systemd, below those of process tasks
 CONFIG_FILE, SOCKET = "caddy.json", "admin.sock"

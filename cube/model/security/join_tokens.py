@@ -1,4 +1,5 @@
-"""What the log keeps of join tokens, and when one lets a node in. Their secret is in cube.model.security.trust."""
+"""What the log keeps of join tokens, and when one lets a node in. Their secret is in
+cube.model.security.trust."""
 
 from __future__ import annotations
 

@@ -114,7 +114,8 @@ class SettingsView(msgspec.Struct, frozen=True):
     """What all nodes agree on. `policy`: of groups that name none. `finished_*`: which ended tasks are
     remembered (model.cluster.ClusterSettings); durations as they may be written. `network`: tasks have one
     between them; `network_range` is empty until the cluster has had one. `network_transport`: wireguard or
-    plain (model.network.addressing.Transport). `ingress_image`: of what serves sites; the other `ingress_*`: who
+    plain (model.network.addressing.Transport). `ingress_image`: of what serves sites; the other
+    `ingress_*`: who
     certifies them (model.network.certificates.CertificateSettings)."""
 
     policy: str

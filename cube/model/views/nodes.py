@@ -21,7 +21,8 @@ class DriverView(msgspec.Struct, frozen=True):
 
 
 class MeshView(msgspec.Struct, frozen=True):
-    """A node's part in the network between tasks. `kind`: model.network.addressing.MeshKind; `reason`: why there is
+    """A node's part in the network between tasks. `kind`: model.network.addressing.MeshKind;
+    `reason`: why there is
     none, or why it is slow. `network`: of its tasks' addresses, or empty."""
 
     kind: str

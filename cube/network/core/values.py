@@ -1,6 +1,7 @@
 """What one node's kernel is to do for the network between tasks: the whole of it, as one value.
 
-`cube.network.core.plan` makes it from the cluster's state; `cube.network.core.host_interface` makes it real. It names no
+`cube.network.core.plan` makes it from the cluster's state; `cube.network.core.host_interface`
+makes it real. It names no
 interface, rule or program.
 """
 

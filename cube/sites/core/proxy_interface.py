@@ -10,7 +10,8 @@ from cube.sites.core.proxy_config import Certificate
 
 
 class SiteProxy(Protocol):
-    """The proxy of this node, a task like others. Documents are cube.sites.core.proxy_config.document, encoded."""
+    """The proxy of this node, a task like others. Documents are
+    cube.sites.core.proxy_config.document, encoded."""
 
     user: str  # the proxy's `uid:gid`, unless its job names a user
 

@@ -1,6 +1,7 @@
 """Accept or refuse one placement against the state as it is now: plans may be stale, this never is.
 
-The refusals' codes are those of cube.model.diagnostics.explain.Reason. Model: nomad/plan_apply.go evaluateNodePlan.
+The refusals' codes are those of cube.model.diagnostics.explain.Reason. Model:
+nomad/plan_apply.go evaluateNodePlan.
 """
 
 from __future__ import annotations

@@ -1,4 +1,5 @@
-"""The cluster goes over to another CA and another cluster key (cube.model.security.rotation has the phases).
+"""The cluster goes over to another CA and another cluster key (cube.model.security.rotation has
+the phases).
 
 What each phase waits for is a function of the state, asked by the leader before it proposes the next one
 and here again: no phase begins while a registered node is behind.

@@ -1,6 +1,7 @@
 """Volumes make their slots sticky: a slot's tasks go where its volumes are, or nowhere.
 
-The first task that is placed makes its node the volume's home. cube.model.storage.volumes describes how the record
+The first task that is placed makes its node the volume's home. cube.model.storage.volumes
+describes how the record
 outlives the job and the node; below the level KEPT_DATA it is forgotten instead. The data is never touched.
 """
 

@@ -1,6 +1,7 @@
 """What the answers to a task's instructions, and the results of its probes, make of it.
 
-On the first attempt, what only this node lacks (model.diagnostics.refusals.OF_NODE) makes a task `rejected`: another
+On the first attempt, what only this node lacks (model.diagnostics.refusals.OF_NODE) makes a task
+`rejected`: another
 node may do better. Everything else is an attempt that failed, and the restart policy decides.
 
 A preparation returns the image's digest. It is reported, and the attempt starts once the state has a

@@ -54,7 +54,8 @@ async def guarded() -> AsyncIterator[tuple[Served, list[AuditNote]]]:
 
 
 def test_every_route_that_writes_has_words() -> None:
-    """A new one needs an entry in cube.api.security.audit.ACTIONS; empty for what changes nothing by itself."""
+    """A new one needs an entry in cube.api.security.audit.ACTIONS; empty for what changes
+    nothing by itself."""
     writes = {
         (route.method, route.path.replace(":.+}", "}"))
         for route in ROUTES

@@ -38,7 +38,7 @@ type = "service"
 image = "nginx"
 """
 
-WHOLE_PAGE = (Path(__file__).parent / "whole_page.toml").read_text()
+WHOLE_PAGE = (Path(__file__).parents[1] / "whole_page.toml").read_text()
 
 
 def errors_of(text: str) -> list[tuple[str, str, str]]:

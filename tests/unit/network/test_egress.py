@@ -6,7 +6,7 @@ from cube.model.network.addressing import Mesh, MeshKind
 from cube.network.core.egress import without_egress
 from tests.fakes.mesh_cluster import MeshCluster, mesh_facts
 
-# As adapters/linux_network tells it of a host without wireguard-tools: its tasks have addresses.
+# As network/adapters/linux tells it of a host without wireguard-tools: its tasks have addresses.
 LACKS = Mesh(MeshKind.KERNEL, mtu=1420, reason="no way to other hosts: install wireguard-tools")
 
 

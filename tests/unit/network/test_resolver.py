@@ -20,7 +20,8 @@ def question(name: str) -> bytes:
 
 
 class Server:
-    """cube.network.core.dns_interface.NameServer. `refuses`: its port is another program's; `silent`: who says nothing."""
+    """cube.network.core.dns_interface.NameServer. `refuses`: its port is another program's;
+    `silent`: who says nothing."""
 
     def __init__(self) -> None:
         self.address = ""

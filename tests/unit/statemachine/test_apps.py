@@ -23,7 +23,8 @@ from tests.support.builders import Machine, group, job
 SHOP = "token:0000000a"
 SHOP_DB = (s.MountSpec(s.MountType.VOLUME, "/d", "shop_db"),)
 
-# For each struct: the fields that cube.model.security.app_names reads, and those that affect only the job itself.
+# For each struct: the fields that cube.model.security.app_names reads, and those that affect
+# only the job itself.
 FIELDS: dict[Any, tuple[str, str]] = {
     s.JobSpec: ("name groups priority", "type meta cron"),
     s.GroupSpec: (

@@ -1,4 +1,5 @@
-"""cube.network.core.host_interface.Network on Linux: a plan becomes interfaces, routes, a tunnel and one table of rules.
+"""cube.network.core.host_interface.Network on Linux: a plan becomes interfaces, routes, a tunnel
+and one table of rules.
 
 All of it is the kernel's: nothing stops when this process does, and the next one takes it over.
 """

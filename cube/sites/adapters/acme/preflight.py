@@ -1,4 +1,5 @@
-"""cube.sites.core.acme_interface.NameLooks: the question that an authority asks, asked by this host first."""
+"""cube.sites.core.acme_interface.NameLooks: the question that an authority asks, asked by this
+host first."""
 
 from __future__ import annotations
 

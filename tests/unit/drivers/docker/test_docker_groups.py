@@ -68,8 +68,8 @@ def test_this_host_counts_as_the_engine_does(
     def read(path: str) -> str:
         return (FILES | {"/proc/7/cgroup": told}).get(path, "")
 
-    for module in ("docker_engine.groups", "process.usage"):
-        monkeypatch.setattr(f"cube.adapters.{module}.read_text", read)
+    for module in ("docker.cgroups", "process.usage"):
+        monkeypatch.setattr(f"cube.drivers.{module}.read_text", read)
     inspected = {"Id": "ID", "State": {"Pid": 7}, "HostConfig": {"NetworkMode": mode}}
     own = mode == "default"
     assert usage_of(inspected, 8, "/c") == TaskStats(
