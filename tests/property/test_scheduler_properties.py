@@ -421,7 +421,7 @@ def test_nodes_with_trouble_are_chosen_last_and_else_as_any(
 
 _SCRIPT = """
 import hashlib, sys
-from cube.model import codec
+from cube.model.encoding import codec
 from cube.model import commands as c
 from cube.model.job import Affinity, JobType, Placement, PortSpec
 from cube.scheduler.plan import Scheduler
